@@ -11,13 +11,8 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# Redirects at paths that released versions print, and pages that only the developer documentation links to.
+# Pages that only the developer documentation links to.
 not_in_nav: |
-  /disasters.md
-  /dns-drivers.md
-  /drivers.md
-  /install.md
-  /secret-drivers.md
   /internals/conformance.md
   /internals/protocol.md
   /internals/design/

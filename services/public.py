@@ -9,7 +9,6 @@ from swarmbus.client.build import service_spec
 from swarmbus.client.client import Client
 from swarmbus.client.connection import SocketUnavailable
 from swarmbus.client.watch import ObjectChange
-from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.errors import (
     AlreadyExists,
     Cancelled,
@@ -179,6 +178,3 @@ def __getattr__(name: str) -> object:
     if name in __all__ and (found := load_public_name(name)) is not None:
         return found
     raise AttributeError(name)
-
-
-add_old_module_names(__name__, NobodyListens="SocketUnavailable")

@@ -25,7 +25,7 @@ from swarmbus import VERSION
 from swarmbus.cli import GC_THRESHOLD
 from swarmbus.cli.formatting.output import run_with_safe_streams
 from swarmbus.cli.framework.help_pages import format_help_page, setting_metavar
-from swarmbus.cli.framework.parser import add_boolean_flag, add_hidden_flag_alias, create_help_formatter
+from swarmbus.cli.framework.parser import add_boolean_flag, create_help_formatter
 from swarmbus.cli.node.ignored_settings import find_ignored_settings
 from swarmbus.cli.node.progress import open_cli_message_bus, query_status
 from swarmbus.cli.node.secret_arguments import reexec_without_secrets, setting_name_to_flag
@@ -140,7 +140,6 @@ def build_argument_parser() -> argparse.ArgumentParser:
         metavar="DURATION",
         help="how long the cluster waits for the node before restarting its tasks elsewhere (default: --restart-grace)",
     )
-    add_hidden_flag_alias(down, "--for", "--grace-period")
     status = subcommands.add_parser("status", help="show the running node and its processes")
     status.set_defaults(verb=_run_status_command)
     add_boolean_flag(status, "--json", help="print JSON instead of a table")

@@ -18,7 +18,6 @@ from typing import Any, Self
 from swarmbus.client.client import TIMEOUT_S, Client
 from swarmbus.client.loop_thread import LoopThread as LoopThread
 from swarmbus.kit.bus.api import Bus
-from swarmbus.kit.deprecation import get_old_names, old_names, rename_keywords
 
 
 class _BlockingProxy:
@@ -38,14 +37,12 @@ def _make_blocking_class(kind: type) -> type[_BlockingProxy]:
         for name, call in vars(kind).items()
         if not name.startswith("_") and isfunction(call)
     }
-    blocking = type(f"Blocking{kind.__name__}", (_BlockingProxy,), {"__doc__": kind.__doc__, **calls})
-    return old_names(**get_old_names(kind))(blocking)
+    return type(f"Blocking{kind.__name__}", (_BlockingProxy,), {"__doc__": kind.__doc__, **calls})
 
 
 def _make_blocking_method(call: Callable[..., object]) -> Callable[..., object]:
     @wraps(call)
     def blocking_call(self: _BlockingProxy, *arguments: Any, **options: Any) -> object:
-        options = rename_keywords(call, options)  # Warn in this thread, whose stack has the caller.
         return _resolve_async_result(self._thread, call(self._part, *arguments, **options))
 
     return blocking_call

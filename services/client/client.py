@@ -11,7 +11,6 @@ from swarmbus.client.api_part import ApiPart, import_attribute
 from swarmbus.client.connection import ControlConnection, OrderT, WithoutLeader
 from swarmbus.client.socket import control_socket
 from swarmbus.kit.bus.api import Bus
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages import control
@@ -70,7 +69,6 @@ def _load_api_class(attribute: str) -> Callable[[ControlConnection], object]:
     return found
 
 
-@old_names(inside="exec", needs="issues", who_am_i="whoami", last_words="last_log_lines")
 class Client:
     """Connects to a cluster through a node's control socket, or remotely with a user's credential.
 
@@ -198,7 +196,6 @@ class Client:
 
         return await failure_details.last_log_lines(self._connection, task, lines)
 
-    @old_names(at_once="parallelism")
     async def rebalance(self, *services: str, plan: bool = True, parallelism: int = 0) -> moves.RebalanceReply:
         """Return the task moves that would balance the nodes. With ``plan=False``, start up to ``parallelism`` of
         them.
@@ -211,7 +208,6 @@ class Client:
         request = moves.RebalanceRequest(services=services, plan=plan, at_once=parallelism)
         return await self._connection.call(moves.REBALANCE, request)
 
-    @old_names(most="limit")
     async def history(self, ref: str, *, related: bool = False, limit: int = 200) -> diagnosis.HistoryReply:
         """Return an object's retained change history. ``related`` includes the tasks of a service or node."""
         from swarmbus.kit.messages import diagnosis  # noqa: PLC0415 - slow to import

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.crud import Kind
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.messages import control, identity
 from swarmbus.kit.model.cluster_specs import ClusterSpec, ExternalCa
@@ -153,7 +152,6 @@ class Clusters:
 
         return await self._all.update(ref, control.UPDATE_CLUSTER, build_request)
 
-    @old_names(lives_s="ttl_s")
     async def rotate_tokens(
         self,
         ref: str = DEFAULT,

@@ -13,7 +13,6 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterab
 from contextlib import aclosing, asynccontextmanager
 
 from swarmbus.client.connection import RUNS_ON_LEADER, ControlConnection
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted, SwarmError
 from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk, TerminalSize
@@ -31,7 +30,6 @@ class ExecFailed(FailedPrecondition):
     """The task's node rejected the operation, or the operation was interrupted. The message gives the reason."""
 
 
-@old_names(end_input="close_input")
 class ExecSession:
     """One exec session in a task."""
 
@@ -136,7 +134,6 @@ class ExecSession:
                     return
 
 
-@old_names(measure="stats")
 class Exec:
     """Runs commands in tasks and reads their resource usage. Available as ``client.exec``."""
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.crud import Kind
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.objects import Task
 
@@ -29,7 +28,6 @@ class Tasks:
         request = control.ListRequest(filters=filters, stale=stale, bare=True)
         return (await self._connection.call(control.LIST_TASKS, request)).tasks
 
-    @old_names(most="limit")
     async def list_with_specs(
         self, filters: control.Filters = control.Filters(), *, stale: bool = False, limit: int = 0
     ) -> control.TaskList:

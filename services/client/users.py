@@ -12,7 +12,6 @@ from swarmbus.client.connection import ControlConnection
 from swarmbus.client.credential import Credential, managers_among
 from swarmbus.client.extensions import Extensions, Resources
 from swarmbus.client.nodes import Nodes
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, Problem, reject
 from swarmbus.kit.messages.control import VERSION, Filters
 from swarmbus.kit.messages.method import Empty
@@ -43,7 +42,6 @@ class Users:
         self._connection = connection
         self._resources = Resources(connection)
 
-    @old_names(lasts_s="ttl_s")
     async def create(self, name: str, role: UserRole, *, ttl_s: float, stacks: Collection[str] = ()) -> Credential:
         """Create a user and return their credential, which holds the only copy of their key and token.
 

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.crud import Kind
 from swarmbus.client.nodes import Nodes
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
 from swarmbus.kit.messages import control, volumes
 from swarmbus.kit.messages.idempotency import OutcomeReply
@@ -21,7 +20,6 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 
 
-@old_names(troubles="problems", keep="pin")
 class Volumes:
     """Manages cluster volumes and local volumes. Available as ``client.volumes``."""
 

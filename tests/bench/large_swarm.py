@@ -84,7 +84,7 @@ def commands(work_dir: Path, services: int) -> tuple[tuple[str, ...], ...]:
         ("stack", "ps", "shop"),
         ("why", one),
         ("history", one),
-        ("top", "--once"),
+        ("top", "--no-stream"),
         ("rebalance", "--dry-run"),
         ("cluster", "inspect"),
     )

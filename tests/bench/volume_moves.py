@@ -108,7 +108,7 @@ class Bench:
                 lambda: "db.1" not in self.run("node", "ps", source, "--filter", "desired-state=running"), "stopped"
             )
             copy(source, target)
-            self.run("volume", "keep", "--force", "data", target)
+            self.run("volume", "pin", "--force", "data", target)
             self.run("service", "scale", "-d", "db=1")
 
         return go

@@ -92,7 +92,7 @@ class Owner:
             raise Violation(Rule.DATA, "the site doesn't list its rows")
 
     async def find_database_node(self) -> str:
-        arguments = ("volume", "ls", "--local", "--filter", "kept=yes", "--format", "{{.Name}} {{.On}}")
+        arguments = ("volume", "ls", "--local", "--filter", "pinned=yes", "--format", "{{.Name}} {{.On}}")
         return dict(map(str.split, (await self.cluster.swarmctl(*arguments)).stdout.splitlines()))[self.volume]
 
     async def fetch_last_release(self) -> dict[str, int]:

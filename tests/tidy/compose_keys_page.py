@@ -21,7 +21,6 @@ from swarmbus.spec.stack import (
 )
 from tests.tidy.reference_pages import RENDERED, page, table
 
-HIDDEN_ALIASES = {"x-keep"}
 SUPPORTED: Mapping[str, Iterable[str]] = {
     "Top level": include.TOP_KEYS,
     "An entry of `include`": include.INCLUDE_KEYS,
@@ -63,7 +62,7 @@ def compose_keys_page() -> str:
     """Return the page that lists the supported, ignored, and rejected keys of a stack file."""
     ignored = {**unsupported_keys.IGNORED_KEYS, "links": unsupported_keys.LINKS}
     supported = [
-        (section, ", ".join(f"`{key}`" for key in sorted({*keys} - HIDDEN_ALIASES - ignored.keys())))
+        (section, ", ".join(f"`{key}`" for key in sorted({*keys} - ignored.keys())))
         for section, keys in SUPPORTED.items()
     ]
     rejected = [(section, f"`{key}`", reason) for section, keys in REJECTED.items() for key, reason in keys.items()]

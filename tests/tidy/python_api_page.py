@@ -13,7 +13,6 @@ from importlib import import_module
 from typing import Any
 
 from swarmbus import public
-from swarmbus.kit.deprecation import get_old_names
 from tests.tidy import blocking_stub
 from tests.tidy.reference_pages import RENDERED, WIDTH_MAX, page, table
 
@@ -21,8 +20,8 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def python_api_page() -> str:
-    """Return the reference for every public name. Old names are omitted."""
-    exported = {name: getattr(public, name) for name in public.__all__ if name not in get_old_names(public)}
+    """Return the reference for every public name."""
+    exported = {name: getattr(public, name) for name in public.__all__}
     clients = [exported.pop("Client"), exported.pop("BlockingClient")]
     values = [value for _, value in sorted(exported.items())]
     classes = [value for value in values if inspect.isclass(value)]
@@ -31,8 +30,6 @@ def python_api_page() -> str:
         "# Python client API",
         f"{RENDERED} For examples, see [Python workflows](python-workflows.md).",
         "Import the clients, functions, exceptions, and data types from `swarmbus`, as in `from swarmbus import Client`.",
-        "A name that was renamed still works, and emits a `DeprecationWarning` that names its replacement. Type checkers"
-        " know only the new names.",
         "## Clients",
         *(part for client in clients for part in _class_section(client.__name__, client, fields=False)),
         "## Client attributes",

@@ -17,7 +17,6 @@ from swarmbus.cli.framework.command_registry import (
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.cli.swarmctl import _format_help_topic
 from swarmbus.spec.stack.unsupported_keys import list_extension_keys
-from tests.tidy.compose_keys_page import HIDDEN_ALIASES
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = sorted(
@@ -75,11 +74,7 @@ def test_every_page_is_linked() -> None:
         if not link.startswith("#")
     }
     pages = [path for path in DOCUMENTS if path.is_relative_to(ROOT / "docs") and path.parent.name != "design"]
-    assert [relative_name(path) for path in pages if path not in linked and not _is_redirect(path)] == []
-
-
-def _is_redirect(path: Path) -> bool:
-    return path.read_text().startswith("This page has moved to ")
+    assert [relative_name(path) for path in pages if path not in linked] == []
 
 
 def test_mentioned_source_files_exist() -> None:
@@ -129,7 +124,7 @@ def test_documented_commands_and_flags_exist(path: Path) -> None:
 
 def test_compose_reference_explains_every_extension_key() -> None:
     page = (ROOT / "docs/reference/compose-file.md").read_text()
-    assert [key for key in list_extension_keys() if key not in HIDDEN_ALIASES and key not in page] == []
+    assert [key for key in list_extension_keys() if key not in page] == []
 
 
 def test_pages_that_source_files_name_exist() -> None:

@@ -104,9 +104,6 @@ def _load_driver_class(name: str) -> type[Driver]:
         found: type[Driver] = getattr(import_module(module), attribute)
         return found
     for point in _load_driver_entry_points().select(name=name):
-        from swarmbus.agent.drivers.legacy_imports import install_legacy_import_hook  # noqa: PLC0415 - few hosts have third-party drivers
-
-        install_legacy_import_hook()
         loaded: type[Driver] = point.load()
         return loaded
     hint = f"available drivers: {', '.join(list_available_drivers())}"

@@ -33,7 +33,6 @@ from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
 from swarmbus.agent.core.volume_locks import EngineMounts
 from swarmbus.agent.drivers.task_ports import PortRange
-from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.errors import Code, SwarmError
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.messages.session import PortAccess
@@ -697,6 +696,3 @@ class TaskGone(DriverError):
     """The task was started earlier, but no trace of it remains."""
 
     code = Code.NOT_FOUND
-
-
-add_old_module_names(__name__, Conversation="ExecSession", NoRoom="NoSpace")

@@ -48,7 +48,6 @@ from swarmbus.agent.drivers.api import (
 )
 from swarmbus.agent.drivers.local_volumes import make_volumes
 from swarmbus.agent.drivers.options import read_options
-from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.messages.routes import FAKE_CONTAINER_PREFIX
 from swarmbus.kit.model.ids import TaskId
@@ -476,6 +475,3 @@ class _FakeTaskStore:
 
 def _build_task_handle(task_id: TaskId) -> Handle:
     return Handle(task_id.encode())
-
-
-add_old_module_names(__name__, Conversation="ExecSession", is_name="is_volume_name")

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.agent.drivers.api import Rejected
-from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
@@ -98,6 +97,3 @@ def _create_bind_source(index: int, mount: Mount, set_owner: SetOwner) -> None:
     except OSError as error:
         reason = f"{mount.source} does not exist and cannot be created: {error.strerror}"
         raise Rejected(f"container.mounts[{index}].source: {reason}") from error
-
-
-add_old_module_names(__name__, is_name="is_volume_name")  # The example driver of 0.1.2 imports it.

@@ -8,7 +8,6 @@ from enum import StrEnum
 from msgspec import field
 
 from swarmbus.cli.formatting.output import format_count
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.model.status.remedy import Remedy, SuggestedCommand, suggest
 from swarmbus.kit.model.value import Value
 
@@ -19,7 +18,6 @@ class FindingSeverity(StrEnum):
     PROBLEM = "problem"
 
 
-@old_names(mend="remedy")  # An older client reads this field when it installs a node.
 class DiagnosticFinding(Value, frozen=True, kw_only=True):
     about: str
     """The category: state, disk, ports, addresses, managers, store, clock, certificate, engine, overlay, machine,
@@ -30,7 +28,7 @@ class DiagnosticFinding(Value, frozen=True, kw_only=True):
     remedy: str = field(default="", name="mend")
     """The suggested fix. Empty if nothing is wrong."""
     commands: tuple[SuggestedCommand, ...] = ()
-    """The commands that the remedy shows. Earlier releases send none."""
+    """The commands that the remedy shows."""
 
 
 def ok_finding(about: str, message: str) -> DiagnosticFinding:

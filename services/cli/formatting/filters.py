@@ -77,8 +77,6 @@ def apply_filters(items: Iterable[ItemT], filters: Sequence[str], keys: Keys[Ite
         key, equals, value = text.partition("=")
         if not equals or not value:
             raise UsageError(f"--filter must have the form KEY=VALUE: {text}", f"keys are {', '.join(keys)}")
-        if key == "kept" and "pinned" in keys:  # Accept "kept" as an undocumented alias of the "pinned" filter key.
-            key = "pinned"
         if key not in keys:
             raise UsageError(f"unknown --filter key {key!r}", did_you_mean(key, keys) or f"keys are {', '.join(keys)}")
         possible = VALUES.get(key, (value.lower(),))

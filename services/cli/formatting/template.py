@@ -33,7 +33,6 @@ _ESCAPED = re.compile(r"\{\{.*?\}\}|\\[tn]", re.DOTALL)
 """Matches a ``{{...}}`` template action, which is left unchanged, or a tab or newline escape sequence outside one."""
 _ACTION = re.compile(r"\{\{.*?\}\}|.+", re.DOTALL)
 _VERB = re.compile(r"%([-+ 0#]*\d*(?:\.\d+)?)([a-zA-Z%])")
-_COLUMN_ALIASES = {"kept": "Pinned", "drill": "RestoreTest"}
 _Texts = Mapping[str, str]
 
 
@@ -110,9 +109,7 @@ class _RowFieldResolver(Names):
 
     def field(self, name: str) -> object:
         path = [key for key in name.split(".") if key]
-        column = (
-            _find_key(self._columns, _COLUMN_ALIASES.get(_normalize_key(path[0]), path[0])) if len(path) == 1 else None
-        )
+        column = _find_key(self._columns, path[0]) if len(path) == 1 else None
         if column is not None:
             return self._columns[column]
         value = self._value

@@ -46,8 +46,6 @@ class Command(Struct, frozen=True, kw_only=True):
     arguments: Callable[[CommandParser], None] = lambda _: None
     run: Run
     aliases: tuple[str, ...] = ()
-    hidden_aliases: tuple[str, ...] = ()
-    """Names that are accepted but left out of help and shell completion."""
     is_internal: bool = False
     """Whether only the cluster's own tasks run the command, so that help and shell completion leave it out."""
     preferred: str = ""
@@ -61,10 +59,6 @@ class Command(Struct, frozen=True, kw_only=True):
     """The implementations to use if the connection to the node fails, by the flag that selects each one."""
     replace_process: Callable[[argparse.Namespace], None] = lambda _: None
     """Can execute another program before the client and the event loop are imported. If it returns, ``run`` follows."""
-
-    @property
-    def accepted_names(self) -> tuple[str, ...]:
-        return (self.name, *self.aliases, *self.hidden_aliases)
 
     @property
     def description(self) -> str:
@@ -109,7 +103,7 @@ class CommandGroup(Struct, frozen=True, kw_only=True):
         if len(commands) == 1 and commands[0].name == self.name:
             return commands[0], arguments
         for command in commands:
-            if arguments and arguments[0] in command.accepted_names and command.name != self.name:
+            if arguments and arguments[0] in (command.name, *command.aliases) and command.name != self.name:
                 return command, arguments[1:]
         if commands[0].name == self.name and (not arguments or arguments[0].startswith("-")):
             return commands[0], arguments

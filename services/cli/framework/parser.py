@@ -170,11 +170,6 @@ def _simplify_error(message: str) -> str:
     return message
 
 
-def add_hidden_flag_alias(parser: argparse.ArgumentParser, alias: str, flag: str) -> None:
-    """Accept ``alias`` as another name for ``flag``, without showing it in help, suggestions, or shell completion."""
-    parser._option_string_actions[alias] = parser._option_string_actions[flag]
-
-
 def add_boolean_flag(parser: argparse.ArgumentParser, *names: str, **settings: Any) -> None:
     """Add a flag that is off unless given."""
     parser.add_argument(*names, action="store_true", **settings)

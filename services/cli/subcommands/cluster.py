@@ -19,7 +19,6 @@ from swarmbus.cli.framework.parser import (
     UsageError,
     add_boolean_flag,
     add_format_flags,
-    add_hidden_flag_alias,
     add_json_flag,
     add_list_output_flags,
     add_repeatable_flag,
@@ -67,9 +66,7 @@ def _add_update_arguments(parser: CommandParser) -> None:
         metavar="NUMBER",
         help="number of tasks to keep in the history of each replica; a negative number keeps all",
     )
-    add_hidden_flag_alias(parser, "--taskhistory", "--task-history-limit")
     parser.add_argument("--dispatcher-heartbeat", metavar="DURATION", help="interval between agent heartbeats")
-    add_hidden_flag_alias(parser, "--heartbeatperiod", "--dispatcher-heartbeat")
     parser.add_argument(
         "--archive-nodes-after",
         metavar="DURATION",
@@ -80,9 +77,7 @@ def _add_update_arguments(parser: CommandParser) -> None:
         metavar="DURATION",
         help="permanently remove workers that have been down this long (0 disables)",
     )
-    add_hidden_flag_alias(parser, "--forget-nodes-after", "--remove-nodes-after")
     parser.add_argument("--cert-expiry", metavar="DURATION", help="validity period of node certificates")
-    add_hidden_flag_alias(parser, "--certexpiry", "--cert-expiry")
     add_repeatable_flag(
         parser,
         "--rotate-join-token",
@@ -92,7 +87,6 @@ def _add_update_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--token-ttl", metavar="DURATION", help="how long the rotated join tokens are valid (default: no expiry)"
     )
-    add_hidden_flag_alias(parser, "--token-lives", "--token-ttl")
     parser.add_argument(
         "--token-uses",
         metavar="NUMBER",

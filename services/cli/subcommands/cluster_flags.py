@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from swarmbus.cli.framework.parser import (
     CommandParser,
-    add_hidden_flag_alias,
 )
 from swarmbus.kit.model import parsing as text
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, ClusterSpec
@@ -203,10 +202,6 @@ def add_setting_flags(parser: CommandParser) -> None:
     for each in SETTINGS:
         parser.add_argument(each.flag, metavar=each.value, help=each.text)
     parser.declare_clearable(*(each.flag for each in SETTINGS if each.read is _parse_as_string))
-    add_hidden_flag_alias(parser, "--evictions-max", "--max-evictions")
-    add_hidden_flag_alias(parser, "--moves-max", "--rebalance-parallelism")
-    add_hidden_flag_alias(parser, "--moves-interval", "--rebalance-interval")
-    add_hidden_flag_alias(parser, "--keep-volumes", "--pin-volumes")
 
 
 def get_setting_flag_values(flags: argparse.Namespace) -> tuple[str | None, ...]:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.filters import list_name_suffixes
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.parser import CommandParser, add_hidden_flag_alias, add_repeatable_flag
+from swarmbus.cli.framework.parser import CommandParser, add_repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import Volume
@@ -45,7 +45,6 @@ def add_create_arguments(parser: CommandParser) -> None:
         help="how tasks can share the volume: none (default), readonly, onewriter, or all",
     )
     parser.add_argument("--required-bytes", metavar="SIZE", help="minimum size of the volume, such as 10GiB")
-    add_hidden_flag_alias(parser, "--size", "--required-bytes")
     parser.add_argument("--limit-bytes", metavar="SIZE", help="maximum size of the volume")
     parser.add_argument(
         "--type", metavar="TYPE", help="access type: 'mount' for a file system (default), or 'block' for a block device"

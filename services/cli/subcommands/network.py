@@ -14,7 +14,7 @@ from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_hidden_flag_alias, add_repeatable_flag
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands
 from swarmbus.client.network_attachments import attached
 from swarmbus.kit.errors import NotFound
@@ -71,7 +71,6 @@ def _add_create_arguments(parser: CommandParser) -> None:
         help="copy the driver, options, and settings of another network, except its subnets; flags take precedence",
     )
     add_repeatable_flag(parser, "-o", "--opt", metavar="KEY=VALUE", help="network driver option")
-    add_hidden_flag_alias(parser, "--opts", "--opt")
     add_repeatable_flag(parser, "-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)")
     add_boolean_flag(parser, "--internal", help="block access to external networks")
     add_boolean_flag(parser, "--attachable", help="allow standalone containers to attach with docker run --network")

@@ -14,7 +14,6 @@ from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
     add_boolean_flag,
-    add_hidden_flag_alias,
     add_json_flag,
 )
 from swarmbus.kit.messages.rebalance import Move, RebalanceReply
@@ -33,15 +32,12 @@ def _add_arguments(parser: CommandParser) -> None:
         "services", nargs="*", metavar="SERVICE", help="services to rebalance (default: all replicated services)"
     )
     add_boolean_flag(parser, "--dry-run", help="show which tasks would move, without moving them")
-    add_hidden_flag_alias(parser, "--plan", "--dry-run")
     parser.add_argument(
         "--parallelism",
         metavar="NUMBER",
         help="number of tasks to move at a time (default: the cluster's --rebalance-parallelism, or 1)",
     )
-    add_hidden_flag_alias(parser, "--at-once", "--parallelism")
     parser.add_argument("--delay", metavar="DURATION", help="delay between batches of task moves (default 0s)")
-    add_hidden_flag_alias(parser, "--rest", "--delay")
     add_json_flag(parser)
     parser.declare_ignored("--delay", with_flag="--dry-run")
 

@@ -14,7 +14,6 @@ from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
     add_convergence_wait_flags,
-    add_hidden_flag_alias,
     add_repeatable_flag,
 )
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments
@@ -434,7 +433,6 @@ def add_service_update_flags(parser: CommandParser) -> None:
     for repeatable in REPEATABLE_FLAGS:
         add_repeatable_flag(parser, f"--{repeatable.name}-add", metavar=repeatable.value, help=repeatable.add_text)
         add_repeatable_flag(parser, f"--{repeatable.name}-rm", metavar=repeatable.key, help=repeatable.remove_text)
-    add_hidden_flag_alias(parser, "--metric", "--metric-add")
     parser.set_defaults(env_file=[])
     add_convergence_wait_flags(parser)
 

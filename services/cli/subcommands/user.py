@@ -17,7 +17,6 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
-    add_hidden_flag_alias,
     add_json_flag,
     add_repeatable_flag,
 )
@@ -36,7 +35,6 @@ DEFAULT_TTL = "90d"
 def _add_create_arguments(parser: CommandParser) -> None:
     _add_permission_arguments(parser, is_role_required=True)
     _add_credential_arguments(parser)
-    add_hidden_flag_alias(parser, "--expires", "--ttl")
 
 
 def _add_update_arguments(parser: CommandParser) -> None:

@@ -20,7 +20,7 @@ from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_hidden_flag_alias
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.cli.subcommands import local_volumes
 from swarmbus.cli.subcommands.cluster_volumes import (
     VOLUME,
@@ -109,7 +109,6 @@ def _print_local_volumes(
 def _add_inspect_arguments(parser: CommandParser) -> None:
     VOLUME.add_inspect_arguments(parser)
     parser.add_argument("--node", metavar="NODE", help="node to use, if several have a volume with this name")
-    add_hidden_flag_alias(parser, "--on", "--node")
 
 
 async def _inspect_volume(context: Context, flags: argparse.Namespace) -> None:
@@ -147,7 +146,6 @@ async def _find_local_volumes(context: Context, name: str, node: str | None = No
 def _add_remove_arguments(parser: CommandParser) -> None:
     VOLUME.add_object_list_argument(parser)
     parser.add_argument("--node", metavar="NODE", help="node that stores the volume (required for local volumes)")
-    add_hidden_flag_alias(parser, "--on", "--node")
     add_boolean_flag(
         parser,
         "-f",
@@ -231,7 +229,6 @@ COMMANDS = (
     Command(name="inspect", summary="show a volume", arguments=_add_inspect_arguments, run=_inspect_volume),
     Command(
         name="pin",
-        hidden_aliases=("keep",),
         summary="pin a volume to one node, so that its tasks run there and use that copy",
         arguments=_add_pin_arguments,
         run=_pin_volume,

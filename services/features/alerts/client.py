@@ -27,7 +27,6 @@ from swarmbus.features.alerts.records import (
     is_valid_receiver_address,
     redact_address,
 )
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, SwarmError, reject
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Resource, Secret
@@ -43,7 +42,6 @@ class Alerts:
         self._resources = Resources(connection)
         self._secrets = Secrets(connection)
 
-    @old_names(understands="payload_format")
     async def create(
         self,
         name: str,

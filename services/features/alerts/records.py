@@ -17,7 +17,6 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import field
 
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.status.issues import Issue
@@ -67,7 +66,6 @@ class AlertFormat(StrEnum):
     """No notifications, but a GET request at least once a minute, for a monitor that reports when they stop."""
 
 
-@old_names(told="notified")
 class Alert(Value, frozen=True, kw_only=True):
     name: str
     to: str

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from swarmbus.kit.deprecation import add_old_module_names
 from swarmbus.kit.messages.control import ObjectEvents
 from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.status.issues import Issue
@@ -64,5 +63,3 @@ class WhyReply(Value, frozen=True, kw_only=True):
 
 HISTORY = declare_user_list("control.history", HistoryRequest, HistoryReply)
 WHY = declare_user_list("control.why", WhyRequest, WhyReply)
-
-add_old_module_names(__name__, Finding="Issue")

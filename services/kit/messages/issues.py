@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from msgspec import field
 
-from swarmbus.kit.deprecation import add_old_module_names, old_names
 from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.status.issues import Issue as Issue
 from swarmbus.kit.model.value import Value
@@ -19,7 +18,6 @@ class IssuesRequest(Value, frozen=True, kw_only=True):
     stale: bool = False
 
 
-@old_names(needs="issues")
 class IssuesReply(Value, frozen=True, kw_only=True):
     """The root causes by severity, with nodes first and then the oldest first. Each is followed by its effects."""
 
@@ -27,5 +25,3 @@ class IssuesReply(Value, frozen=True, kw_only=True):
 
 
 LIST_ISSUES = declare_user_list("control.needs", IssuesRequest, IssuesReply)
-
-add_old_module_names(__name__, Need="Issue", NeedsRequest="IssuesRequest", NeedsReply="IssuesReply")

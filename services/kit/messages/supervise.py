@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from msgspec import field
 
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages.method import Call, Empty, Feed, Owner
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ClusterId, NodeId
@@ -89,7 +88,6 @@ class ManagersReport(Value, frozen=True, kw_only=True):
     managers: tuple[ManagerPeer, ...]
 
 
-@old_names(trouble="problem")
 class NodeReport(Value, frozen=True, kw_only=True):
     """Information about this node that the agent or the dispatcher received from the cluster."""
 
@@ -195,7 +193,6 @@ class StopRequest(Value, frozen=True, kw_only=True):
     """The time within which the node will restart, or 0 to use its configured value."""
 
 
-@old_names(trouble="problem")
 class StatusReply(Value, frozen=True, kw_only=True):
     """The node's status, as reported by its supervisor."""
 

@@ -6,7 +6,6 @@ from typing import Final
 
 from msgspec import field
 
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.messages.control import GetRequest, ListRequest
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_query, declare_user_write
@@ -69,7 +68,6 @@ class RemoveVolumeRequest(Order, frozen=True, kw_only=True):
     force: bool = False
 
 
-@old_names(drilled="restore_test")
 class LocalVolumeEntry(Value, frozen=True, kw_only=True):
     """A local volume, with the services that use it and the state of its backups."""
 
@@ -185,7 +183,6 @@ class VolumeNotices(Value, frozen=True, kw_only=True):
     notices: tuple[str, ...] = ()
 
 
-@old_names(mend="remedy")
 class VolumeProblem(Value, frozen=True, kw_only=True):
     """A volume that is unavailable, or that has several copies and no pinned one."""
 
@@ -215,7 +212,6 @@ class VolumeProblemsRequest(Value, frozen=True, kw_only=True):
     stale: bool = False
 
 
-@old_names(troubles="problems")
 class VolumeProblems(Value, frozen=True, kw_only=True):
     """Volume problems. Those that block tasks come first."""
 

@@ -17,7 +17,6 @@ _FIELD_ALIASES = {
     "dst": "target",
     "destination": "target",
     "ro": "readonly",
-    "volume-keep": "volume-pin",
 }
 _FIELDS_BY_TYPE = {
     MountType.BIND: ("bind-propagation", "bind-nonrecursive", "bind-recursive", "bind-create-src", "volume-pin"),

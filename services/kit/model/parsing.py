@@ -16,7 +16,6 @@ from swarmbus.kit.model.mount_parsing import mount as mount
 from swarmbus.kit.model.networking.ingress import (
     ANY_ADDRESSES,
     HEADER_OPTIONS,
-    OPTION_ALIASES,
     OPTIONS,
     apply_ingress_options,
 )
@@ -196,7 +195,7 @@ def _parse_long_port_syntax(text: str, path: str) -> PortConfig:
     fields = {key: value for key, value in given if key in _PORT_FIELDS}
     options = [(key, value) for key, value in given if key not in _PORT_FIELDS]
     for key, _ in options:
-        if key not in OPTIONS and key not in OPTION_ALIASES:
+        if key not in OPTIONS:
             hint = "fields are " + ", ".join((*_PORT_FIELDS, *OPTIONS))
             may_be_split = any(name in HEADER_OPTIONS for name, _ in options)
             reject_value(path, f"has an unknown field {key!r}", text, _QUOTING_HINT if may_be_split else hint)

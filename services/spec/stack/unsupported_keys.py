@@ -72,7 +72,6 @@ EXTENSION_KEYS: Mapping[str, str] = {
     "x-priority": "deploy.placement",
     "x-ingress": "a port in the long syntax",
     "x-pin": "a top-level volume, or the bind key of a mount",
-    "x-keep": "a top-level volume",
     "x-packages": "the build key of a service with x-driver: process",
     "x-command": "the build key of a service with x-driver: process",
     "x-include": "the build key of a service with x-driver: process",

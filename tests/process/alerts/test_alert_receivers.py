@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(120)]
 HOST = "127.0.0.1"
 WEB = ("service", "create", "--name", "web", "--driver", "process", "--restart-delay", "1s", "--detach")
 FAILS = ("--", "sh", "-c", "echo no FLAG is set; exit 3")
-WHEN = ("--after", "2s", "--for", "service")
+WHEN = ("--after", "2s", "--kind", "service")
 
 
 @pytest.fixture(scope="module")

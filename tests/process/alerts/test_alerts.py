@@ -167,7 +167,7 @@ def test_alert_is_sent_once_when_leader_dies(tmp_path: Path) -> None:
             swarm.join(name, role="manager")
         address = f"http://127.0.0.1:{port}/T0KEN"
         output = first.swarmctl(
-            "alert", "create", "ops", "--to", address, "--format", "slack", "--after", "2s", "--for", "service"
+            "alert", "create", "ops", "--to", address, "--format", "slack", "--after", "2s", "--kind", "service"
         )
         assert output.startswith("ops")
         assert "delivered: 200" in first.swarmctl("alert", "test", "ops")
@@ -190,17 +190,6 @@ def test_alert_is_sent_once_when_leader_dies(tmp_path: Path) -> None:
         assert [text.split()[1] for text in received] == ["web", "db"]
         assert "T0KEN" not in other.swarmctl("alert", "ls") + other.swarmctl("alert", "inspect", "ops", "--json")
         assert "T0KEN" not in "\n".join((*leader.lines, *other.lines))
-
-
-@pytest.mark.parametrize("flags", [(), ("--no-fork",)])
-def test_alerts_process_keeps_its_command_line_from_earlier_releases(tmp_path: Path, flags: tuple[str, ...]) -> None:
-    with hook() as (port, _), Swarm(tmp_path) as swarm:
-        node = swarm.start("m1", *flags)
-        with node.client() as client:
-            client.alerts.create("ops", f"http://127.0.0.1:{port}/T0KEN")
-            client.alerts.test("ops")
-        command = Path(f"/proc/{node.status().pid_of('alerts')}/cmdline").read_text()
-        assert command.replace("\0", " ").split()[-3:] == ["-P", "-m", "swarmbus.alerts"]
 
 
 def test_only_server_sends_heartbeats_and_reports_its_downtime(tmp_path: Path) -> None:

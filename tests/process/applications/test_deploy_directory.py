@@ -67,9 +67,9 @@ def test_deploy_runs_procfile_directory_as_website(pair: tuple[SwarmNode, SwarmN
     (directory / "index.html").write_text("goodbye")
     assert deploy(first, directory).returncode == 0
     assert fetch(first, address) == "goodbye"
-    assert deploy(first, directory, "--back").returncode == 0
+    assert deploy(first, directory, "--rollback").returncode == 0
     assert fetch(first, address) == "hello"
-    assert "has no previous version" in deploy(first, directory, "--back").stderr
+    assert "has no previous version" in deploy(first, directory, "--rollback").stderr
     before = running_task_ids(first)
     assert len(before) == 2, "settings that no file specifies must be preserved"
 
@@ -172,12 +172,12 @@ def test_deploy_distinguishes_directories_with_same_name(pair: tuple[SwarmNode, 
     rejected = deploy(pair[0], tmp_path / "b/shop")
     assert rejected.returncode == 1
     assert f"shop is a different application, deployed from {os.uname().nodename}:{tmp_path}/a/shop" in rejected.stderr
-    assert "shop is a different application" in deploy(pair[0], tmp_path / "b/shop", "--back").stderr
+    assert "shop is a different application" in deploy(pair[0], tmp_path / "b/shop", "--rollback").stderr
     (tmp_path / "a/shop").rename(tmp_path / "a/renamed")
     again = deploy(pair[0], tmp_path / "a/renamed", "--name", "shop")
     assert "nothing has changed" in again.stderr
     (tmp_path / "a/renamed").rename(tmp_path / "a/shop")
-    taken = deploy(pair[0], tmp_path / "b/shop", "--take-over")
+    taken = deploy(pair[0], tmp_path / "b/shop", "--replace")
     assert taken.returncode == 0, taken.stderr
     assert "files with keys or passwords are not uploaded: .env" in taken.stderr
     assert "is a different application" in deploy(pair[0], tmp_path / "a/shop").stderr

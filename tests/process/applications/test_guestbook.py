@@ -61,5 +61,5 @@ def test_guestbook_keeps_entries_across_updates_and_rollback(tmp_path: Path) -> 
         assert "rolling back guestbook_worker" in broken.stderr
         wait_until(lambda: fetch(node) == "Friends\nana (greeted)", "the previous version runs again")
         for title in "Friends", "Guests":  # The first rollback finds the last version that worked still running.
-            assert deploy(node, directory, "--back").returncode == 0
+            assert deploy(node, directory, "--rollback").returncode == 0
             assert fetch(node) == f"{title}\nana (greeted)"

@@ -44,7 +44,7 @@ def test_join_is_rejected_when_token_is_rotated_used_up_or_expired(tmp_path: Pat
         join(swarm, "n3", once)
         assert "reached its usage limit" in join_rejected(swarm, "n4", once)
 
-        brief = rotate(first, "worker", "--token-lives", "1ms")
+        brief = rotate(first, "worker", "--token-ttl", "1ms")
         assert "until" in first.swarmctl("cluster", "inspect")
         assert "expired" in join_rejected(swarm, "n5", brief)
 

@@ -50,7 +50,7 @@ def test_archived_worker_returns_with_same_identity_and_can_be_removed(tmp_path:
 
             worker.stop()
             wait_until(lambda: client.nodes.get("w1").status.state is NodeState.DOWN, "the worker is marked down")
-            manager.swarmctl("cluster", "update", "--forget-nodes-after", "2s")
+            manager.swarmctl("cluster", "update", "--remove-nodes-after", "2s")
 
             def is_removed() -> bool:
                 try:

@@ -38,7 +38,7 @@ def test_rebalance_moves_tasks_to_new_node(tmp_path: Path) -> None:
             plan = manager.swarmctl("rebalance", "--dry-run", "web").splitlines()
             assert [line.split()[0] for line in plan] == ["SERVICE", "web", "web"]
             assert tasks_per_node() == {"m1": 4}
-            output = manager.swarmctl("rebalance", "--at-once", "1")
+            output = manager.swarmctl("rebalance", "--parallelism", "1")
             assert output.count("moves from m1 to w1") == 2
             assert "2 moved" in output
             wait_until(lambda: tasks_per_node() == {"m1": 2, "w1": 2}, "both nodes have the same number of tasks")

@@ -51,7 +51,7 @@ def test_backups_are_enabled_repaired_and_disabled_over_remote_api(tmp_path: Pat
         assert "not covered" in backup(cluster, "status")
 
         assert "only admins" in backup(cluster, *enable, bucket, *SECRETS, user="vera", fails=True)
-        backup(cluster, *enable, bucket, *SECRETS[:2], "--secret", "AWS_SECRET_ACCESS_KEY=wrong", fails=True)
+        backup(cluster, *enable, bucket, *SECRETS[:2], "--backup-secret", "AWS_SECRET_ACCESS_KEY=wrong", fails=True)
         assert not kit.exists()
         assert SECRET_PREFIX not in cluster.swarmctl("secret", "ls").stdout
 

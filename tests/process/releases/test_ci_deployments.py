@@ -112,7 +112,7 @@ def test_user_scoped_to_stack_pattern_can_create_and_remove_preview_environments
     common = ("--compose-file", str(file), "--resolve-image", "never")
     assert "pr-7_web" in ci("plan", "--format", "markdown", *common, "pr-7")
     for name in ("pr-7", "pr-8"):
-        ci("deploy", "--lives", "1h", *common, name)
+        ci("deploy", "--ttl", "1h", *common, name)
     assert {"pr-7", "pr-8"} <= set(ci("ls").split())
     for name in ("pr-7", "pr-8"):
         ci("rm", name)

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from swarmbus.kit.features import FEATURES
-from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from tests.support.hosts.ports import free_port
 from tests.support.nodes.installed_nodes import run_release
 from tests.support.nodes.swarm import SWARMCTL, Swarm
@@ -54,10 +53,3 @@ def test_modules_load_and_node_deploys_service_without_features(tmp_path: Path) 
             assert b"Directory listing" in response.read()
         assert "web" in run_release(source, *swarmctl, "why", "web")
         assert run_release(source, *swarmctl, "volume", "ls")
-
-
-def test_alerts_process_starts_from_its_former_path() -> None:
-    """Without a supervisor, the process gets as far as reading its settings."""
-    error = run_release(ROOT, sys.executable, "-P", "-m", "swarmbus.alerts", code=ExitCode.CRASH)
-    assert "features/alerts/__main__.py" in error
-    assert "state_dir" in error.splitlines()[-1]

@@ -1,6 +1,6 @@
-"""The swarmctl and the Python client of every released version work with a current node.
+"""The swarmctl and the Python client of the previous release work with a current node.
 
-Scripts that were written for them also work with the current swarmctl, whose JSON has every earlier key.
+Scripts that were written for them also work with the current swarmctl, whose JSON has every documented key.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes.installed_nodes import RELEASED_COMMITS, export_previous_release, run_release
+from tests.support.nodes.installed_nodes import PREVIOUS_COMMIT, export_previous_release, run_release
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.waiting import wait_until
 
@@ -38,6 +38,8 @@ with BlockingClient(sys.argv[1]) as client:
     except NotFound:
         print("not found")
 """
+ALIAS_KEYS = (".mend", ".words")
+"""0.5.0 prints these keys in addition to the documented ones."""
 QUERIES = (
     "version",
     "cluster inspect",
@@ -65,20 +67,19 @@ def list_keys(value: object, path: str = "") -> set[str]:
     return {path}
 
 
-@pytest.mark.parametrize("commit", RELEASED_COMMITS)
-def test_released_clients_manage_stack_on_current_node(tmp_path: Path, node: SwarmNode, commit: str) -> None:
+def test_released_clients_manage_stack_on_current_node(tmp_path: Path, node: SwarmNode) -> None:
     (source := tmp_path / "release").mkdir()
-    if error := export_previous_release(source, commit, paths=("services", "swarmbus")):
-        pytest.skip(f"COMPATIBILITY IS UNTESTED: needs commit {commit}, so run `git fetch --unshallow`: {error}")
-    package = "swarmbus" if (source / "services/public.py").exists() else "services"
-    command = (sys.executable, "-P", "-m", f"{package}.cli.swarmctl", "-s", node.control_socket)
+    if error := export_previous_release(source, PREVIOUS_COMMIT, paths=("services", "swarmbus")):
+        pytest.skip(
+            f"COMPATIBILITY IS UNTESTED: needs commit {PREVIOUS_COMMIT}, so run `git fetch --unshallow`: {error}"
+        )
+    command = (sys.executable, "-P", "-m", "swarmbus.cli.swarmctl", "-s", node.control_socket)
 
     def swarmctl(line: str, code: int = 0) -> str:
         return run_release(source, *command, *line.split(), code=code)
 
     (tmp_path / "stack.yaml").write_text(STACK)
-    stable = "--stable 0.1s" if "--stable" in swarmctl("stack deploy --help") else ""
-    swarmctl(f"stack deploy {stable} -c {tmp_path}/stack.yaml shop")
+    swarmctl(f"stack deploy --stable 0.1s -c {tmp_path}/stack.yaml shop")
     wait_until(lambda: "started" in swarmctl("service logs shop_web"), "the task has logged a line")
     swarmctl("service update --env-add COLOR=blue shop_web")
     assert swarmctl("exec shop_web printenv COLOR") == "blue\n"
@@ -87,8 +88,7 @@ def test_released_clients_manage_stack_on_current_node(tmp_path: Path, node: Swa
     assert run_release(source, sys.executable, "-P", "-c", CLIENT, node.control_socket, "shop_web") == "2\nnot found\n"
     for query in QUERIES:
         line = f"{query} --json"
-        assert list_keys(json.loads(swarmctl(line))) - list_keys(json.loads(node.swarmctl(*line.split()))) == set(), (
-            line
-        )
+        missing = list_keys(json.loads(swarmctl(line))) - list_keys(json.loads(node.swarmctl(*line.split())))
+        assert {key for key in missing if not key.endswith(ALIAS_KEYS)} == set(), line
     swarmctl("stack rm shop")
     assert "shop_web" in swarmctl("service inspect shop_web", code=3)

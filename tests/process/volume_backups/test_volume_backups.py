@@ -41,7 +41,7 @@ def swarm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[SwarmNode,
         manager.swarmctl("service", "create", "--name", "db", *arguments, *mount, "--", "sh", "-c", WRITER)
         log = worker.state_dir / "worker/volumes/data/log"
         wait_until(lambda: log.exists() and log.read_text(), "the task has written to its volume")
-        manager.swarmctl("volume", "keep", "--force", "data", "n2")
+        manager.swarmctl("volume", "pin", "--force", "data", "n2")
         yield manager, worker
 
 
@@ -94,7 +94,7 @@ def test_backup_follows_volume_symlink_to_another_disk(swarm: tuple[SwarmNode, S
     options = ("--constraint", "node.hostname==n2", "--mount", "type=volume,source=linked,target=/data,readonly")
     manager.swarmctl("service", "create", "--name", "linked", "--driver", "process", *options, "--", "sleep", "9999")
     manager.swarmctl("volume", "backup", "linked", "--to", f"n1:{tmp_path}/backups")
-    manager.swarmctl("volume", "restore", "linked", "--as", "linked-2", "--on", "n1")
+    manager.swarmctl("volume", "restore", "linked", "--as", "linked-2", "--node", "n1")
     assert (manager.state_dir / "worker" / "volumes" / "linked-2" / "rows").read_text() == "precious"
 
 
@@ -164,7 +164,7 @@ def test_restore_creates_new_volume_and_never_overwrites_existing_one(
     manager, worker = swarm
     back_up(manager, "--to", f"n1:{tmp_path}/backups", "--before", "", "--after", "")
     [*_, newest] = manager.swarmctl("volume", "backups", "-q", "data").split()
-    output = restore(manager, "--as", "data-2", "--on", "n1", "--at", newest, "--verify")
+    output = restore(manager, "--as", "data-2", "--node", "n1", "--at", newest, "--verify")
     assert f"(snapshot {newest}) is on n1" in output
     assert (manager.state_dir / "worker/volumes/data-2/log").read_text().split() == log_of(worker)
     assert "never overwrites" in manager.swarmctl("volume", "restore", "data", code=1)
@@ -175,7 +175,7 @@ def test_restore_creates_new_volume_and_never_overwrites_existing_one(
 
 
 def run_restore_test(node: SwarmNode, *arguments: str) -> tuple[int, str]:
-    done = run_swarmctl("-s", node.control_socket, "volume", "drill", "data", *arguments, timeout_s=200.0)
+    done = run_swarmctl("-s", node.control_socket, "volume", "test-restore", "data", *arguments, timeout_s=200.0)
     return done.returncode, done.stdout + done.stderr
 
 

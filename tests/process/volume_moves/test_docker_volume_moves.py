@@ -28,7 +28,9 @@ class DockerMoveCluster(MoveCluster):
 
     def stray_volumes(self) -> list[str]:
         """Return the nodes that have a volume with this name that is neither the current data nor an old copy."""
-        rows = self.running_manager().swarmctl("volume", "ls", "--local", "--format", "{{.On}} {{.Kept}}").splitlines()
+        rows = (
+            self.running_manager().swarmctl("volume", "ls", "--local", "--format", "{{.On}} {{.Pinned}}").splitlines()
+        )
         return [row for row in rows if row.endswith(" no")]
 
 
@@ -81,7 +83,7 @@ def test_volume_move_rejects_docker_volume_whose_data_is_stored_outside_its_dire
 
         def is_removed() -> bool:
             for node in ("n1", "n2"):
-                run_swarmctl("-s", manager.control_socket, "volume", "rm", "--force", "--on", node, name)
+                run_swarmctl("-s", manager.control_socket, "volume", "rm", "--force", "--node", node, name)
             return name not in manager.swarmctl("volume", "ls", "--local")
 
         wait_until(is_removed, "the other tests see only their own volume")

@@ -74,7 +74,7 @@ class MoveCluster:
         return next(node for node in self.swarm.nodes.values() if node.running)
 
     def pinned_node_name(self) -> str:
-        args = ("volume", "ls", "--local", "--filter", "kept=yes", "--format", "{{.On}}")
+        args = ("volume", "ls", "--local", "--filter", "pinned=yes", "--format", "{{.On}}")
         return self.running_manager().swarmctl(*args).split()[0]
 
     def move_to(self, target: SwarmNode) -> None:

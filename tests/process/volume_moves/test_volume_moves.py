@@ -45,7 +45,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, SwarmN
 
 def pinned_node(nodes: dict[str, SwarmNode]) -> str:
     """Return the node that has the data."""
-    return nodes["n1"].swarmctl("volume", "ls", "--local", "--filter", "kept=yes", "--format", "{{.On}}").strip()
+    return nodes["n1"].swarmctl("volume", "ls", "--local", "--filter", "pinned=yes", "--format", "{{.On}}").strip()
 
 
 def numbers(node: SwarmNode) -> list[int]:
@@ -71,7 +71,9 @@ def test_volume_move_loses_no_data_of_continuously_writing_task(nodes: dict[str,
     assert copied == list(range(1, len(copied) + 1))
     assert (nodes[target].state_dir / "worker/volumes/data/ready").exists()
     assert f"data is already on {target}" in move(nodes, "volume", "mv", "data", target)
-    listing = nodes["n1"].swarmctl("volume", "ls", "--local", "--filter", "kept=old", "--format", "{{.On}} {{.Kept}}")
+    listing = nodes["n1"].swarmctl(
+        "volume", "ls", "--local", "--filter", "pinned=old", "--format", "{{.On}} {{.Pinned}}"
+    )
     assert listing.strip() == f"{source} old copy"
     move(nodes, "volume", "mv", "data", source)
     copied = numbers(nodes[source])
@@ -103,16 +105,16 @@ def test_volume_move_keeps_user_services_and_secrets_named_like_its_helper_objec
 def test_drain_with_move_volumes_moves_data(nodes: dict[str, SwarmNode]) -> None:
     source = pinned_node(nodes)
     target = "n3" if source == "n2" else "n2"
-    nodes["n1"].swarmctl("volume", "rm", "--force", "--on", target, "data")
+    nodes["n1"].swarmctl("volume", "rm", "--force", "--node", target, "data")
     unrelated_dir = nodes[target].state_dir / "worker/volumes/data"
     wait_until(lambda: not unrelated_dir.exists(), "the node has removed its old copy")
     unrelated_dir.mkdir()
-    others = ("volume", "ls", "--local", "--filter", "kept=no", "--format", "{{.On}}")
+    others = ("volume", "ls", "--local", "--filter", "pinned=no", "--format", "{{.On}}")
     wait_until(
         lambda: nodes["n1"].swarmctl(*others).split() == [target], "the moved volume is listed on the target node"
     )
     assert "there is no terminal to confirm on" in move(nodes, "volume", "mv", "data", target, code=2)
-    nodes["n1"].swarmctl("volume", "rm", "--force", "--on", target, "data")
+    nodes["n1"].swarmctl("volume", "rm", "--force", "--node", target, "data")
     move(nodes, "node", "drain", "--move-volumes", source)
     assert pinned_node(nodes) == target
     copied = numbers(nodes[target])
@@ -150,7 +152,7 @@ def test_drain_moves_all_volumes_of_task_and_move_fails_if_task_does_not_start(n
     manager.swarmctl("service", "create", "--name", "two", *options, *mounts, "--", "sh", "-c", script)
 
     def locate(volume: str) -> str:
-        filters = ("--filter", "kept=yes", "--filter", f"name={volume}")
+        filters = ("--filter", "pinned=yes", "--filter", f"name={volume}")
         return manager.swarmctl("volume", "ls", "--local", *filters, "--format", "{{.On}}").strip()
 
     def read_logs(node: str) -> list[str]:

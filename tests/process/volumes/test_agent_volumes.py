@@ -31,7 +31,7 @@ def test_cluster_volume_can_be_created_inspected_and_removed(tmp_path: Path) -> 
         program.chmod(0o755)
         node.start()
         made = node.swarmctl(
-            "volume", "create", "data", "--driver", "shared", "--size", "1GiB", "-o", "root=/srv"
+            "volume", "create", "data", "--driver", "shared", "--required-bytes", "1GiB", "-o", "root=/srv"
         ).strip()
         wait_until(lambda: "ready" in node.swarmctl("volume", "ls"), "the volume is created")
         page = node.swarmctl("volume", "inspect", "data")

@@ -78,7 +78,7 @@ def test_service_waits_for_node_that_has_its_volume(tmp_path: Path) -> None:
         )
         wait_until(lambda: running(manager, "db") and len(lives()) == 3, "the task runs again with its data")
 
-        remove = ("volume", "rm", "--on", pinned_node.name, "--force", "data")
+        remove = ("volume", "rm", "--node", pinned_node.name, "--force", "data")
         assert "used by db.1" in manager.swarmctl(*remove, code=1)
         manager.swarmctl("service", "rm", "db")
         manager.swarmctl(*remove)
@@ -105,6 +105,6 @@ def test_documented_procedure_recovers_data_of_removed_node(tmp_path: Path) -> N
         pinned_node.start()
         rows = ("volume", "ls", "--local", "--format", "{{.On}}")
         wait_until(lambda: "n2" in manager.swarmctl(*rows).split(), "the node has reported its volume")
-        manager.swarmctl("volume", "keep", "data", "n2")
+        manager.swarmctl("volume", "pin", "data", "n2")
         manager.swarmctl("service", "update", "--force", "--detach", "db")
         wait_until(lambda: lives.read_text().split() == ["db", "db"], "the task runs again with its data")

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -29,7 +27,6 @@ from tests.support.fakes.scripted_dispatcher import (
     one_world,
     task_id,
 )
-from tests.support.paths import ROOT
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
@@ -220,22 +217,6 @@ def test_newly_installed_driver_is_loaded_and_its_tasks_keep_running_after_it_is
                 assert (await dispatcher.saw(one, TaskState.SHUTDOWN)).exit_code == 128 + 15
 
     run_async(scenario())
-
-
-def test_driver_that_imports_legacy_package_name_loads_with_warning(site: Path) -> None:
-    """Runs in a subprocess, because the imported modules stay loaded."""
-    install(site, "paper", PAPER.replace("from swarmbus.", "from services."))
-    script = (
-        "from swarmbus.agent.drivers import create_driver; from swarmbus.agent.drivers.fake import FakeDriver\n"
-        "import sys; driver = create_driver('paper'); print(isinstance(driver, FakeDriver), driver.name)"
-    )
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(site), str(ROOT)))}
-    done = subprocess.run(
-        [sys.executable, "-P", "-Wdefault", "-c", script], env=environment, capture_output=True, text=True, check=False
-    )
-    assert done.stdout == "True paper\n", done.stderr
-    assert "deprecated package name 'services'; use 'swarmbus'" in done.stderr
-    assert "DeprecationWarning: 'services' is deprecated; use 'swarmbus'" in done.stderr
 
 
 @pytest.mark.crashes("background work failed")

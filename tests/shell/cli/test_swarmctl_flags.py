@@ -224,7 +224,16 @@ def test_invalid_filter_is_rejected(served: ControlServer, capsys: Text) -> None
 
 
 def test_cluster_update_sets_scheduling_options(served: ControlServer, capsys: Text) -> None:
-    args = ["--evictions-max", "3", "--moves-max", "2", "--moves-interval", "30s", "--cpu-overcommit", "1.5"]
+    args = [
+        "--max-evictions",
+        "3",
+        "--rebalance-parallelism",
+        "2",
+        "--rebalance-interval",
+        "30s",
+        "--cpu-overcommit",
+        "1.5",
+    ]
     assert main(["cluster", "update", *args, "--snapshot-interval", "500", "--ingress-encrypted", "false"]) == 0
     cluster = served.state.cluster
     assert cluster is not None

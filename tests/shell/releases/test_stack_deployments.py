@@ -75,7 +75,7 @@ def test_stack_rm_keeps_volumes_of_preview_environment_whose_expiry_label_was_re
     """Other tools leave the expiry record in place, which would otherwise cause the volumes to be removed."""
     file = tmp_path / "stack.yaml"
     file.write_text("services: {web: {image: x}, db: {image: 'y:1', volumes: ['data:/data']}}\nvolumes: {data: {}}\n")
-    deploy = ["stack", "deploy", "-d", "-c", str(file), "--lives", "3d", "s-2"]
+    deploy = ["stack", "deploy", "-d", "-c", str(file), "--ttl", "3d", "s-2"]
     assert main(deploy) == 0
     (note,) = served.state.configs.values()
     assert note.spec.annotations.labels[VOLUMES] == "docker/s-2_data"

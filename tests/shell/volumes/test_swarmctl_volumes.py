@@ -67,9 +67,9 @@ def test_volume_ls_shows_pinned_node_and_services_using_each_volume(served: Serv
         "cache   alpha, beta   no       2MiB   -         -             -",
         "data    alpha         yes      3GiB   db.1      never         -",
     ]
-    for key, template in (("pinned", "{{.Pinned}} {{.RestoreTest}}"), ("kept", "{{.Kept}} {{.Drill}}")):
-        assert "cache" not in run_cli(capsys, "volume", "ls", "--filter", f"{key}=yes")
-        assert run_cli(capsys, "volume", "ls", "--local", "--filter", f"{key}=yes", "--format", template) == "yes -\n"
+    assert "cache" not in run_cli(capsys, "volume", "ls", "--filter", "pinned=yes")
+    template = "{{.Pinned}} {{.RestoreTest}}"
+    assert run_cli(capsys, "volume", "ls", "--local", "--filter", "pinned=yes", "--format", template) == "yes -\n"
 
 
 def test_volume_ls_with_quiet_or_format_flag_lists_only_cluster_volumes_by_default(
@@ -105,7 +105,7 @@ def test_volume_inspect_shows_all_nodes_with_volume(served: ServedSocket, capsys
     assert "specify one with --node" in run_cli(
         capsys, "volume", "inspect", "--json", "cache", code=CommandExitCode.FAILED
     )
-    assert json.loads(run_cli(capsys, "volume", "inspect", "--json", "--on", "beta", "cache"))["used_by"] == []
+    assert json.loads(run_cli(capsys, "volume", "inspect", "--json", "--node", "beta", "cache"))["used_by"] == []
     assert "there is no volume 'cash'" in run_cli(capsys, "volume", "inspect", "cash", code=CommandExitCode.NOT_FOUND)
 
 
@@ -115,7 +115,7 @@ def test_volume_rm_requires_confirmation(served: ServedSocket, capsys: Text, mon
     with closing(os.fdopen(first, "wb", buffering=0)) as user, closing(os.fdopen(second)) as terminal:
         monkeypatch.setattr("sys.stdin", terminal)
         user.write(b"\n")
-        prompt = run_cli(capsys, "volume", "rm", "--on", "beta", "data")
+        prompt = run_cli(capsys, "volume", "rm", "--node", "beta", "data")
         assert prompt.startswith("Remove data from beta (3GiB, created ")
         assert "used by db.1)? This cannot be undone [y/N]" in prompt
         assert served.server.state.local_volumes
@@ -123,9 +123,11 @@ def test_volume_rm_requires_confirmation(served: ServedSocket, capsys: Text, mon
         server, pin = served.server, KeepVolumeRequest(name="data", node="alpha")
         server.before[REMOVE_LOCAL_VOLUME.name] = lambda: server.commit(*pin_volume(server.state, pin)[0].ops)
         user.write(b"yes\n")
-        assert "is now pinned" in run_cli(capsys, "volume", "rm", "--on", "alpha", "data", code=CommandExitCode.FAILED)
+        assert "is now pinned" in run_cli(
+            capsys, "volume", "rm", "--node", "alpha", "data", code=CommandExitCode.FAILED
+        )
         user.write(b"yes\n")
-        run_cli(capsys, "volume", "rm", "--on", "alpha", "data")
+        run_cli(capsys, "volume", "rm", "--node", "alpha", "data")
         assert [each.node_id for each in server.state.local_volumes.values()] == [nodes(served)["beta"]]
 
 
@@ -145,9 +147,9 @@ def test_volume_rm_requires_force_without_terminal(
 ) -> None:
     add(served, "beta", "data")
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    assert "hint: --force" in run_cli(capsys, "volume", "rm", "--on", "beta", "data", code=CommandExitCode.USAGE)
+    assert "hint: --force" in run_cli(capsys, "volume", "rm", "--node", "beta", "data", code=CommandExitCode.USAGE)
     assert "--node beta data" in run_cli(capsys, "volume", "rm", "data", code=CommandExitCode.NOT_FOUND)
-    assert run_cli(capsys, "volume", "rm", "--on", "beta", "--force", "data") == "data\n"
+    assert run_cli(capsys, "volume", "rm", "--node", "beta", "--force", "data") == "data\n"
 
 
 def test_volume_pin_warns_about_tasks_still_using_copy_on_another_node(served: ServedSocket, capsys: Text) -> None:
@@ -157,7 +159,7 @@ def test_volume_pin_warns_about_tasks_still_using_copy_on_another_node(served: S
     other = "alpha" if where == "beta" else "beta"
     for host in ("alpha", "beta"):
         add(served, host, "data")
-    output = run_cli(capsys, "volume", "keep", "data", other)
+    output = run_cli(capsys, "volume", "pin", "data", other)
     assert f"data is pinned to {other}" in output
     assert f"db.1 is still running on {where}" in output
     assert "`swarmctl service update --force db`" in output
@@ -168,19 +170,19 @@ def test_volume_names_get_prefix_when_docker_and_native_volumes_share_name(serve
     add(served, "beta", "data", engine="")
     assert run_cli(capsys, "volume", "ls", "--local", "-q") == "node/data\ndocker/data\n"
     assert "both a Docker volume and a node volume are named" in run_cli(
-        capsys, "volume", "rm", "--on", "beta", "data", code=CommandExitCode.FAILED
+        capsys, "volume", "rm", "--node", "beta", "data", code=CommandExitCode.FAILED
     )
-    assert run_cli(capsys, "volume", "rm", "--force", "--on", "beta", "docker/data") == "docker/data\n"
+    assert run_cli(capsys, "volume", "rm", "--force", "--node", "beta", "docker/data") == "docker/data\n"
     assert run_cli(capsys, "volume", "ls", "--local", "-q") == "data\n"
 
 
 def test_cluster_inspect_shows_when_volume_pinning_is_disabled(served: ServedSocket, capsys: Text) -> None:
-    run_cli(capsys, "cluster", "update", "--keep-volumes", "never", "--task-history-limit", "3")
+    run_cli(capsys, "cluster", "update", "--pin-volumes", "never", "--task-history-limit", "3")
     assert "not pinned" in run_cli(capsys, "cluster", "inspect")
     assert "use always or never" in run_cli(
-        capsys, "cluster", "update", "--keep-volumes", "no", code=CommandExitCode.USAGE
+        capsys, "cluster", "update", "--pin-volumes", "no", code=CommandExitCode.USAGE
     )
-    run_cli(capsys, "cluster", "update", "--keep-volumes", "always")
+    run_cli(capsys, "cluster", "update", "--pin-volumes", "always")
     assert "not pinned" not in run_cli(capsys, "cluster", "inspect")
 
 

@@ -187,7 +187,7 @@ class Views:
 
     @cached_property
     def top(self) -> str:
-        return self._swarmctl("top", "--once")
+        return self._swarmctl("top", "--no-stream")
 
     @cached_property
     def issue_columns(self) -> dict[str, str]:

@@ -125,12 +125,11 @@ def _compare_signatures(path: str, old: Entry, new: Entry) -> Iterator[str]:
     if "positional" not in new or old["is_async"] != new["is_async"] or set(old["variadic"]) - set(new["variadic"]):
         yield f"{path}: is called differently"
         return
-    renamed = {name: new["aliases"].get(name, name) for name in (*old["required"], *old["defaults"], *old["aliases"])}
-    for name, current in renamed.items():
-        if current not in (*new["required"], *new["defaults"]):
+    for name in (*old["required"], *old["defaults"]):
+        if name not in (*new["required"], *new["defaults"]):
             yield f"{path}: no parameter {name}"
-        elif name in old["defaults"] and old["defaults"][name] not in ("...", new["defaults"].get(current)):
+        elif name in old["defaults"] and old["defaults"][name] not in ("...", new["defaults"].get(name)):
             yield f"{path}: another default for {name}"
-    if [renamed[name] for name in old["positional"]] != new["positional"][: len(old["positional"])]:
+    if old["positional"] != new["positional"][: len(old["positional"])]:
         yield f"{path}: other positional parameters"
-    yield from (f"{path}: requires {name}" for name in set(new["required"]) - set(map(renamed.get, old["required"])))
+    yield from (f"{path}: requires {name}" for name in set(new["required"]) - set(old["required"]))

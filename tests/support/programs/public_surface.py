@@ -1,7 +1,7 @@
-"""Prints, as JSON, everything that programs can use in the swarmbus on ``PYTHONPATH``, which can be any version.
+"""Prints, as JSON, everything that programs can use in the swarmbus on ``PYTHONPATH``, which can be the previous release.
 
 ``roots`` has the exported names, the parts of the clients, and the protocol's methods. They refer to ``classes``, which
-describes every class that a program can reach from them. Deprecated names are included.
+describes every class that a program can reach from them. Hidden aliases are omitted.
 """
 
 import argparse
@@ -14,7 +14,6 @@ import json
 import re
 import sys
 import typing
-import warnings
 from pathlib import Path
 
 import msgspec
@@ -22,19 +21,13 @@ import msgspec
 import swarmbus
 
 SOURCE = Path(sys.argv[1], "services")
-PACKAGE = "swarmbus" if (SOURCE / "public.py").exists() else "services"
+PACKAGE = "swarmbus"
 PROTOCOL_METHODS = ("__aenter__", "__aiter__", "__call__", "__enter__", "__getitem__", "__iter__", "__len__")
 classes = {}
 
 
-def load(*names):
-    """Import the first of a module's names that this version has."""
-    name = next(each for each in names if (SOURCE / f"{each.replace('.', '/')}.py").exists())
+def load(name):
     return importlib.import_module(f"{PACKAGE}.{name}")
-
-
-def find_attribute(owner, *names):
-    return next(getattr(owner, name) for name in names if hasattr(owner, name))
 
 
 def is_own(kind):
@@ -79,7 +72,6 @@ def describe_function(function):
         "required": [each.name for each in named if each.default is each.empty],
         "defaults": {each.name: describe_default(each.default) for each in named if each.default is not each.empty},
         "variadic": [each.kind.name for each in parameters if each not in named],
-        "aliases": {} if isinstance(function, type) else getattr(function, "_old_names", {}),
         "is_async": inspect.iscoroutinefunction(function),
         "types": list_classes(getattr(inner, "__annotations__", {}).get("return"), inner.__module__),
     }
@@ -95,22 +87,22 @@ def describe_value(value):
     return {"types": list_classes(value, "") if not isinstance(value, str) else []}
 
 
+def is_public(owner, name):
+    """0.5.0 lists its aliases in ``_old_names``."""
+    return name in PROTOCOL_METHODS or not (name.startswith("_") or name in getattr(owner, "_old_names", {}))
+
+
 def describe_class(kind):
     key = f"{kind.__module__}.{kind.__qualname__}"
     if key in classes:
         return key
     classes[key] = entry = {"name": kind.__name__, "bases": [base.__name__ for base in kind.__mro__[1:]]}
     names = {name for base in kind.__mro__ if is_own(base) for name in vars(base)}
-    members = {
-        name: describe_value(getattr(kind, name, None))
-        for name in names
-        if not name.startswith("_") or name in PROTOCOL_METHODS
-    }
+    members = {name: describe_value(getattr(kind, name, None)) for name in names if is_public(kind, name)}
     for base in filter(is_own, reversed(kind.__mro__)):
         for name, annotation in inspect.get_annotations(base).items():
             if not name.startswith("_"):
                 members[name] = {"types": list_classes(annotation, base.__module__)}
-    members |= {old: members[new] for old, new in getattr(kind, "_old_names", {}).items() if new in members}
     entry["members"] = members
     entry["abstract"] = sorted(set(members) & set(vars(kind))) if vars(kind).get("_is_protocol") else []
     if issubclass(kind, msgspec.Struct):
@@ -127,14 +119,22 @@ def describe_class(kind):
 def describe_parts(path, client):
     """Return the objects that a client has as attributes, such as ``services``."""
     names = {*dir(client), *dir(swarmbus.Client), *swarmbus.Client.__annotations__}
-    parts = {name: getattr(client, name) for name in names if not name.startswith("_") and hasattr(client, name)}
+    parts = {
+        name: getattr(client, name)
+        for name in names - {*PROTOCOL_METHODS}
+        if is_public(client, name) and hasattr(client, name)
+    }
     return {f"{path}.{name}": {"types": list_classes(type(part), "")} for name, part in parts.items()}
 
 
 def describe_python_api():
     roots = {}
-    for path, module in (("swarmbus", swarmbus), ("drivers.api", load("agent.drivers.api"))):
-        roots |= {f"{path}.{name}": describe_value(getattr(module, name)) for name in module.__all__}
+    for path, module in (("swarmbus", load("public")), ("drivers.api", load("agent.drivers.api"))):
+        roots |= {
+            f"{path}.{name}": describe_value(getattr(module, name))
+            for name in module.__all__
+            if is_public(module, name)
+        }
     blocking = swarmbus.BlockingClient("/nonexistent.sock")
     roots |= describe_parts("Client()", swarmbus.Client("/nonexistent.sock"))
     roots |= describe_parts("BlockingClient()", blocking)
@@ -165,31 +165,27 @@ def describe_parser(name, parser):
             for word, inner in action.choices.items():
                 commands |= describe_parser(f"{name} {word}", inner)
             continue
-        flags = [flag for flag, owner in parser._option_string_actions.items() if owner is action]  # Includes aliases.
-        for flag in flags or [f"#{sum(each.startswith('#') for each in commands[name])}"]:
+        for flag in action.option_strings or [f"#{sum(each.startswith('#') for each in commands[name])}"]:
             choices = None if action.choices is None else sorted(map(str, action.choices))
             commands[name][flag] = {"nargs": action.nargs, "choices": choices, "is_required": action.required}
     return commands
 
 
 def describe_commands():
-    registry = load("cli.framework.command_registry", "cli.command.groups", "cli.commands")
-    build = find_attribute(registry, "build_command_parser", "parser_of")
-    supervisor = find_attribute(load("cli.supervisor"), "build_argument_parser", "command_line")
-    commands = describe_parser("supervisor", supervisor())
-    for group in getattr(registry, "GROUPS", None) or registry.list_command_groups():
-        for command in find_attribute(group, "load_commands", "commands")():
-            parser = build(group, command)
-            for name in (command.name, *command.aliases, *getattr(command, "hidden_aliases", ())):
+    registry = load("cli.framework.command_registry")
+    commands = describe_parser("supervisor", load("cli.supervisor").build_argument_parser())
+    for group in registry.list_command_groups():
+        for command in group.load_commands():
+            parser = registry.build_command_parser(group, command)
+            for name in (command.name, *command.aliases):
                 path = f"swarmctl {group.name}" + ("" if name == group.name else f" {name}")
                 commands |= describe_parser(path, parser)
     return commands
 
 
 def describe_exit_codes():
-    command = load("cli.framework.exit_codes", "cli.command.outcomes", "cli.outcomes")
     kinds = {
-        "swarmctl": find_attribute(command, "CommandExitCode", "Outcome"),
+        "swarmctl": load("cli.framework.exit_codes").CommandExitCode,
         "supervisor": load("kit.lifecycle.exit_codes").ExitCode,
     }
     return {program: {each.name: each.value for each in kind} for program, kind in kinds.items()}
@@ -211,7 +207,6 @@ def list_names():
     return sorted(names)
 
 
-warnings.simplefilter("ignore", DeprecationWarning)
 assert Path(load("kit.errors").__file__).resolve().is_relative_to(SOURCE.resolve()), "imported another version"
 surface = {
     "methods": describe_protocol(),  # This comes first, because it imports the modules for ``find_unimported``.

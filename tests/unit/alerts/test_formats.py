@@ -112,8 +112,9 @@ def test_terminal_escape_sequences_are_removed_from_message() -> None:
 
 def test_json_format_includes_every_field() -> None:
     _, body = post(AlertFormat.JSON, AlertNotification(firing=(WEB,), over=(NODE,)), "prod")
-    assert body["begun"] == [msgspec.to_builtins(WEB) | {"last_log_lines": WEB.last_log_lines}]
-    assert body["over"] == [msgspec.to_builtins(NODE) | {"remedy": NODE.remedy}]
+    begun, over = msgspec.to_builtins(WEB), msgspec.to_builtins(NODE)
+    begun["last_log_lines"], over["remedy"] = begun.pop("words"), over.pop("mend")
+    assert (body["begun"], body["over"]) == ([begun], [over])
     assert (body["swarm"], body["at"], body["title"]) == ("prod", "2023-11-14T22:13:20Z", "prod: web <b> & more")
 
 

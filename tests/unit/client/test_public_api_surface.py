@@ -18,10 +18,7 @@ import swarmbus.public
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.client.client import Client
 from swarmbus.client.socket import control_socket
-from swarmbus.kit.deprecation import get_old_names
 from swarmbus.kit.runtime.paths import well_known_socket
-
-EXPORTED = [name for name in swarmbus.__all__ if name not in get_old_names(swarmbus.public)]
 
 
 def calls(kind: type) -> dict[str, list[str]]:
@@ -45,10 +42,10 @@ def test_package_exports_match_all_list() -> None:
     statements = ast.walk(ast.parse(inspect.getsource(swarmbus.public)))
     imports = [each for each in statements if isinstance(each, ast.ImportFrom) and each.module.startswith("swarmbus")]
     sources = {alias.name: importlib.import_module(each.module) for each in imports for alias in each.names}
-    del sources["add_old_module_names"], sources["list_public_names"], sources["load_public_name"]
-    assert set(sources) == set(EXPORTED)
+    del sources["list_public_names"], sources["load_public_name"]
+    assert set(sources) == set(swarmbus.__all__)
     assert all(getattr(swarmbus, name) is getattr(module, name) for name, module in sources.items())
-    assert sorted(EXPORTED) == EXPORTED
+    assert sorted(swarmbus.__all__) == swarmbus.__all__
 
 
 def test_importing_client_does_not_import_workflows() -> None:
@@ -61,12 +58,12 @@ def test_importing_client_does_not_import_workflows() -> None:
 def test_star_import_provides_only_names_of_registered_features() -> None:
     code = "import swarmbus.kit.features as f; f.FEATURES = ('volume_moves',); from swarmbus import *; print(*dir())"
     names = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
-    assert {"Client", "NobodyListens", "ProgressEvent", "move_volume"} <= names
+    assert {"Client", "SocketUnavailable", "ProgressEvent", "move_volume"} <= names
     assert names.isdisjoint({"deploy_stack", "create_database"})
 
 
 def test_every_public_name_is_documented() -> None:
-    missing = [name for name in EXPORTED if not inspect.getdoc(getattr(swarmbus, name))]
+    missing = [name for name in swarmbus.__all__ if not inspect.getdoc(getattr(swarmbus, name))]
     assert not missing
 
 

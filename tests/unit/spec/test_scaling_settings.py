@@ -91,7 +91,7 @@ def test_flags_set_range_targets_metrics_and_canary_steps() -> None:
     assert spec.update.canary == (CanaryStep(percent=5, is_manual=True),)
     assert update(spec, "--image web:1") == spec
     assert update(spec, "--target rps=5").autoscale.targets == (ScaleTarget(metric="rps", value=5),)
-    assert update(spec, "--metric m=true --metric-rm n").metrics == {"m": "true"}
+    assert update(spec, "--metric-add m=true --metric-rm n").metrics == {"m": "true"}
     assert update(spec, "--update-canary none").update == UpdateConfig()
     assert update(spec, "--replicas 3") == replace(spec, autoscale=None, mode=Replicated(replicas=3))
     assert update(spec, "--replicas 0..1 --target none").autoscale.targets == ()

@@ -34,7 +34,7 @@ def test_shutdown_announces_no_planned_restart_when_tasks_are_stopped_or_node_fa
 
 
 def test_downtime_duration_is_range_checked() -> None:
-    assert parse_grace_period_s("20m", "--for") == 1200
+    assert parse_grace_period_s("20m", "--grace-period") == 1200
     for wrong in ("0s", "25h", "-5m", "soon"):
-        with pytest.raises(InvalidArgument, match="--for"):
-            parse_grace_period_s(wrong, "--for")
+        with pytest.raises(InvalidArgument, match="--grace-period"):
+            parse_grace_period_s(wrong, "--grace-period")

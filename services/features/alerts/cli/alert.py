@@ -15,7 +15,6 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
-    add_hidden_flag_alias,
     add_json_flag,
     add_repeatable_flag,
 )
@@ -55,7 +54,6 @@ def _add_create_arguments(parser: CommandParser) -> None:
         metavar="KIND",
         help=f"alert only on this kind of issue: {', '.join(ISSUE_KINDS)} (repeatable)",
     )
-    add_hidden_flag_alias(parser, "--for", "--kind")
     add_repeatable_flag(
         parser, "--stack", dest="stacks", metavar="STACK", help="alert only on issues in this stack (repeatable)"
     )

@@ -23,7 +23,7 @@ from swarmbus.features.alerts.records import AlertFormat, detect_receiver_format
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import NO_REMEDY
-from swarmbus.kit.model.syntax.flatten import get_json_key_aliases
+from swarmbus.kit.model.syntax.flatten import with_issue_json_keys
 
 SLACK_LENGTH_MAX, DISCORD_LENGTH_MAX, TELEGRAM_LENGTH_MAX = 4000, 2000, 4096
 """The limits on a chat message. They are measured in UTF-16 code units, the strictest way to count characters."""
@@ -297,4 +297,4 @@ def _format_rfc3339(seconds: float) -> str:
 def _issue_to_dict(issue: Issue) -> dict[str, object]:
     fields: dict[str, object] = msgspec.to_builtins(issue)
     fields.pop("commands", None)  # They aren't stored, so a resolved issue would lack them.
-    return fields | get_json_key_aliases(fields)
+    return with_issue_json_keys(fields)

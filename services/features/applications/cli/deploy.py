@@ -18,7 +18,6 @@ from swarmbus.cli.framework.parser import (
     SETTING,
     CommandParser,
     add_boolean_flag,
-    add_hidden_flag_alias,
 )
 from swarmbus.cli.subcommands.image_resolution import parse_image_resolve_mode
 from swarmbus.features.applications.core.build_hints import retrying_with
@@ -76,7 +75,6 @@ def add_deploy_arguments(parser: CommandParser) -> None:
     add_boolean_flag(parser, "--print", help="print the application's generated stack file, without deploying")
     parser.add_argument("--output", metavar="FILE", help="with --print, write to this file, which must not exist")
     add_boolean_flag(parser, "--rollback", help="restore the previous release")
-    add_hidden_flag_alias(parser, "--back", "--rollback")
     parser.add_argument("--to", metavar="VERSION", help="restore the release with this number or version")
     add_boolean_flag(parser, "--prune", help="remove the application's services that are no longer in the file")
     add_boolean_flag(
@@ -84,7 +82,6 @@ def add_deploy_arguments(parser: CommandParser) -> None:
         "--replace",
         help="deploy even if a different application already has this name, and replace that application",
     )
-    add_hidden_flag_alias(parser, "--take-over", "--replace")
     add_source_deploy_flags(parser)
     parser.epilog = "To deploy with `git push`, first run `git remote add swarmbus swarmbus::APP`."
     for other in ("--dry-run", "--print"):

@@ -18,7 +18,6 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
 )
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.features.releases.interface.stacks import AS_BEFORE, DeployResult, create_api_deployment
-from swarmbus.kit.deprecation import old_names
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.operations.context import ProgressCallback, Workflow
 from swarmbus.operations.path_arguments import StrPath, to_absolute_paths
@@ -44,7 +43,6 @@ async def _resolve_app_directory(directory: StrPath, name: str | None) -> Path:
 
 
 @Workflow
-@old_names(take_over="replace_existing")
 async def deploy_directory(
     client: Client,
     directory: StrPath,

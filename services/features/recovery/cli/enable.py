@@ -13,7 +13,6 @@ from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
-    add_hidden_flag_alias,
     add_json_flag,
     add_repeatable_flag,
 )
@@ -47,7 +46,6 @@ def _add_enable_arguments(parser: CommandParser) -> None:
         metavar="VARIABLE=SECRET",
         help="pass a secret as a credential for the destination, such as AWS_ACCESS_KEY_ID=s3-id (repeatable)",
     )
-    add_hidden_flag_alias(parser, "--secret", "--backup-secret")
     add_boolean_flag(parser, "-d", "--detach", help="don't wait for the first complete copy")
     parser.add_argument("--timeout", metavar="DURATION", help="maximum time to wait for the first copy (default: none)")
     parser.declare_ignored("--timeout", with_flag="--detach")

@@ -21,7 +21,6 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
-    add_hidden_flag_alias,
     add_json_flag,
     add_list_output_flags,
     add_repeatable_flag,
@@ -149,7 +148,6 @@ def _add_ttl_flag(parser: CommandParser) -> None:
         help="deploy as a temporary preview environment, which needs its own name and is removed with its "
         "volumes after this time",
     )
-    add_hidden_flag_alias(parser, "--lives", "--ttl")
 
 
 def _add_drop_settings_flag(parser: CommandParser) -> None:
@@ -190,7 +188,6 @@ def add_source_deploy_flags(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser, is_app=True)
     _add_drop_settings_flag(parser)
     add_boolean_flag(parser, "--dry-run", help="show what would change, without deploying")
-    add_hidden_flag_alias(parser, "--plan", "--dry-run")
     add_build_flags(parser)
     _add_update_runtimes_flag(parser)
     _add_shared_plan_flags(parser)

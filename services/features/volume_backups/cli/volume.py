@@ -10,7 +10,6 @@ from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
-    add_hidden_flag_alias,
     add_list_output_flags,
     add_repeatable_flag,
 )
@@ -183,7 +182,6 @@ def _add_restore_arguments(parser: CommandParser) -> None:
     )
     parser.add_argument("--at", metavar="TIME", help=AT_HELP)
     parser.add_argument("--node", metavar="NODE", help="node to restore on (default: chosen automatically)")
-    add_hidden_flag_alias(parser, "--on", "--node")
     add_boolean_flag(parser, "--verify", help="reread the restored data and compare it with the backup")
     parser.add_argument(
         "--from",
@@ -292,7 +290,6 @@ COMMANDS = (
     ),
     Command(
         name="test-restore",
-        hidden_aliases=("drill",),
         summary="test a backup by restoring it to a temporary volume and starting the service on it",
         arguments=_add_test_restore_arguments,
         run=_test_volume_restore,

@@ -141,12 +141,9 @@ OPTIONS = (
     *_HTTP_SINGLE,
 )
 """All option names, for error messages and help."""
-OPTION_ALIASES: Mapping[str, str] = {"http-answer-timeout": "http-response-timeout"}
-"""Maps hidden aliases to option names.
-
-A label is stored under the alias, because nodes of every release recognize that name.
-"""
-_STORED_NAMES = {name: alias for alias, name in OPTION_ALIASES.items()}
+_STORED_NAMES = {"http-response-timeout": "http-answer-timeout"}
+"""The options that have another name in a stored label."""
+_NAMES_BY_STORED = {stored: name for name, stored in _STORED_NAMES.items()}
 
 
 def to_stored_label_key(label: str) -> str:
@@ -162,8 +159,8 @@ def apply_ingress_options(base: IngressConfig, options: Iterable[tuple[str, str]
     lists: dict[str, list[str]] = {}
     is_http = base.http is not None
     is_sticky = base.http is not None and base.http.sticky_cookie
-    for written, text in options:
-        name, where = OPTION_ALIASES.get(written, written), f"{path}: {written}"
+    for name, text in options:
+        where = f"{path}: {name}"
         if name == "http":
             is_http = _parse_flag_option(text, where)
         elif name in _SINGLE:
@@ -223,18 +220,16 @@ def apply_labels_to_port(port: PortConfig, labels: Mapping[str, str]) -> PortCon
     for label in sorted(label for label in labels if label.startswith(LABELS)):
         target, _, option = label.removeprefix(LABELS).partition(".")
         if target in names:
-            # Reject the newer name of an option in a label, because an older node doesn't recognize it and would ignore
-            # all of the port's labels.
-            if option in _STORED_NAMES:
+            if option in _STORED_NAMES:  # With this name, a 0.5.0 node would ignore all of the port's labels.
                 reject_value(
                     "annotations.labels",
                     f"cannot store the option {option!r}",
                     label,
                     f"use {to_stored_label_key(label)}",
                 )
-            if option == "public":  # The same applies to this option, and a label can't select one port of a target.
+            if option == "public":  # A label can't select one port of a target.
                 reject_value("annotations.labels", "cannot set the option 'public'", label, "set it on the port itself")
-            options.append((option, labels[label]))
+            options.append((_NAMES_BY_STORED.get(option, option), labels[label]))
     if options:
         try:
             ingress = _apply_label_options(port.ingress, tuple(options))

@@ -16,7 +16,6 @@ from typing import Final
 from msgspec import field
 from msgspec.structs import replace
 
-from swarmbus.kit.deprecation import add_old_module_names, old_names
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
 from swarmbus.kit.model.states import Availability, NodeState, UpdateState
@@ -33,12 +32,12 @@ ISSUE_KEYS: Final = (
     "kind", "id", "name", "stack", "severity", "since", "text", "words", "mend", "task", "caused_by", "service_id",
     "is_unavailable", "may_be_starting", "commands",
 )  # fmt: skip  # several items per line
-"""The wire and JSON keys of an issue that needs attention."""
+"""The wire keys of an issue that needs attention."""
 FINDING_KEYS: Final = (
     "about", "state", "waits_for", "since", "refusals", "nearest", "mend", "failed_task", "port", "is_idle",
     "volume", "needs_user", "backups_of", "certificate", "is_final", "issue", "commands", "uncertified_hosts",
 )  # fmt: skip  # several items per line
-"""The wire and JSON keys of a finding."""
+"""The wire keys of a finding."""
 
 
 class _Text(StrEnum):
@@ -51,7 +50,6 @@ class _Text(StrEnum):
     __repr__ = str.__repr__
 
 
-@old_names(mend="remedy")
 class PlacementFailure(Value, frozen=True, kw_only=True):
     """One reason that nodes can't run a task."""
 
@@ -73,7 +71,6 @@ class NearestMiss(Value, frozen=True, kw_only=True):
     """All requirements that the node doesn't satisfy."""
 
 
-@old_names(mend="remedy", words="last_log_lines")
 class Issue(Value, frozen=True, kw_only=True):
     """One reason that an object isn't in its desired state.
 
@@ -248,9 +245,6 @@ def order_by_cause(issues: Sequence[Issue]) -> Iterator[tuple[Issue, bool]]:
 def get_issue_rank(issue: Issue) -> tuple[int, bool]:
     """Return a sort key that puts severe issues first, and among them nodes and disks, which often cause the others."""
     return RANKS[issue.severity], issue.kind not in {"node", "disk"}
-
-
-add_old_module_names(__name__, Need="Issue")
 
 
 def describe_finding(finding: Issue) -> str:

@@ -11,14 +11,12 @@ import msgspec
 
 REDACTED = "(redacted)"
 REGISTRY_AUTH = "registry_auth"
+_ISSUE_JSON_KEYS = {"mend": "remedy", "words": "last_log_lines"}
 
 
-def get_json_key_aliases(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the additional JSON keys of an issue or finding.
-
-    They are the documented aliases of its wire names, such as ``remedy`` for ``mend``.
-    """
-    return {key: fields[name] for name, key in (("mend", "remedy"), ("words", "last_log_lines")) if name in fields}
+def with_issue_json_keys(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the wire fields of an issue or finding under their JSON keys."""
+    return {_ISSUE_JSON_KEYS.get(name, name): value for name, value in fields.items()}
 
 
 def get_wire_fields(value: msgspec.Struct) -> dict[str, Any]:
@@ -36,7 +34,7 @@ def to_json_value(value: object) -> Any:
             if fields.get(REGISTRY_AUTH):
                 fields[REGISTRY_AUTH] = REDACTED  # Hide the credentials, which only nodes need.
             if "mend" in fields:
-                fields |= get_json_key_aliases(fields)
+                fields = with_issue_json_keys(fields)
                 fields = {key: x for key, x in fields.items() if x or key not in {"commands", "uncertified_hosts"}}
             tag = value.__struct_config__.tag
             return fields if tag is None else {"type": tag, **fields}

@@ -101,7 +101,6 @@ COMMANDS = (
         summary="add, remove, or list the domains at which an application serves HTTPS",
         arguments=_add_domain_arguments,
         run=_run_domain,
-        hidden_aliases=("domains",),
     ),
     Command(
         name="maintenance",

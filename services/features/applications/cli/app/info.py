@@ -103,7 +103,6 @@ COMMANDS = (
         summary="show an application's URL, release, processes, and databases",
         arguments=_add_info_arguments,
         run=_show_app,
-        hidden_aliases=("inspect",),
     ),
     Command(
         name="open",
