@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection, RetryBudget
 from swarmbus.client.crud import Kind
-from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsage, NodeUsageRequest
 from swarmbus.kit.messages.method import Call
@@ -46,12 +45,12 @@ class Nodes:
     async def list_usage(self) -> tuple[NodeUsage, ...]:
         """Return the CPU, memory, and disk usage of each connected node's host, as of its last heartbeat.
 
-        Nodes of earlier releases are omitted. The result is empty for a user who is limited to certain stacks.
+        The result is empty for a user who is limited to certain stacks.
         """
         return (await self._connection.call(NODE_USAGE, NodeUsageRequest())).nodes
 
     async def measure_disks(self, ref: str) -> NodeStorage:
-        """Return a node's disk usage by type. Raises FailedPrecondition if the node is down or outdated."""
+        """Return a node's disk usage by type. Raises FailedPrecondition if the node is down."""
         return await self._query_storage(MEASURE_NODE, ref)
 
     async def prune(self, ref: str) -> NodeStorage:
@@ -62,10 +61,7 @@ class Nodes:
         # This read has the usual timeout, so that a cluster without a leader is reported promptly.
         request = NodeStorageRequest(ref=(await self.get(ref)).id)
         budget = RetryBudget(self._connection, method.timeout_s)
-        try:
-            return await self._connection.call(method, request, retry_budget=budget)
-        except Unimplemented:
-            raise Unimplemented("cannot measure disks: a manager runs an earlier version; upgrade it first") from None
+        return await self._connection.call(method, request, retry_budget=budget)
 
     async def update(self, ref: str, change: Callable[[NodeSpec], NodeSpec], *, force: bool = False) -> Node:
         """Update a node's spec: availability, labels, or desired role.

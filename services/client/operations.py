@@ -9,10 +9,7 @@ from swarmbus.kit.model.stored_operations import OperationScope, OperationState,
 
 
 class Operations:
-    """Lists and cancels long operations, such as database restores. Available as ``client.operations``.
-
-    Each method raises Unimplemented if the leader runs a version without stored operations.
-    """
+    """Lists and cancels long operations, such as database restores. Available as ``client.operations``."""
 
     def __init__(self, connection: ControlConnection) -> None:
         self._connection = connection

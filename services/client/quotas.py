@@ -17,7 +17,7 @@ class Quotas:
     async def set(self, stack: str, limits: QuotaLimits) -> None:
         """Create or replace the quota for a stack, or the shared quota for all stacks that match a pattern.
 
-        Raises InvalidArgument, or FailedPrecondition or Unimplemented if a manager's version has no quotas.
+        Raises InvalidArgument.
 
         >>> await client.quotas.set("site-pr-*", QuotaLimits(nano_cpus=4 * 10**9, tasks=20))  # doctest: +SKIP
         """

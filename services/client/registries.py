@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-
 from swarmbus.client.connection import ControlConnection
-from swarmbus.kit.errors import FailedPrecondition, Unimplemented, reject
+from swarmbus.kit.errors import FailedPrecondition, reject
 from swarmbus.kit.messages import registry_logins as messages
 from swarmbus.kit.messages.registry_logins import LoginCheck
 from swarmbus.kit.model.security.stored_logins import RegistryLogin, encode_auth, find_login_problems, parse_registry
@@ -45,34 +42,20 @@ class Registries:
         request = messages.CheckLoginRequest(
             registry=parse_registry(registry), stack=stack, registry_auth=registry_auth
         )
-        with _explain_old_manager():
-            return await self._connection.call(messages.CHECK_LOGIN, request)
+        return await self._connection.call(messages.CHECK_LOGIN, request)
 
     async def store(self, registry: str, registry_auth: str, *, stack: str = "") -> None:
         """Store or replace a login without checking it. It has the format of ``ContainerSpec.registry_auth``."""
         reject(find_login_problems(stack, registry_auth))
         request = messages.LoginRequest(registry=parse_registry(registry), stack=stack, registry_auth=registry_auth)
-        with _explain_old_manager():
-            await self._connection.order(messages.SET_LOGIN, request)
+        await self._connection.order(messages.SET_LOGIN, request)
 
     async def list(self, *, stale: bool = False) -> tuple[RegistryLogin, ...]:
         """Return the logins without their passwords, sorted by registry and stack."""
-        with _explain_old_manager():
-            reply = await self._connection.call(messages.LIST_LOGINS, messages.ListLoginsRequest(stale=stale))
+        reply = await self._connection.call(messages.LIST_LOGINS, messages.ListLoginsRequest(stale=stale))
         return reply.logins
 
     async def logout(self, registry: str, *, stack: str = "") -> None:
         """Remove the login of a stack or, by default, of the cluster. Raises NotFound."""
         request = messages.LogoutRequest(registry=parse_registry(registry), stack=stack)
-        with _explain_old_manager():
-            await self._connection.order(messages.REMOVE_LOGIN, request)
-
-
-@contextmanager
-def _explain_old_manager() -> Iterator[None]:
-    try:
-        yield
-    except Unimplemented:
-        raise Unimplemented(
-            "a manager's version cannot store registry logins: upgrade the managers, or deploy with --with-registry-auth"
-        ) from None
+        await self._connection.order(messages.REMOVE_LOGIN, request)

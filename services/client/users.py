@@ -69,7 +69,7 @@ class Users:
     async def update(self, name: str, *, role: UserRole | None = None, stacks: Collection[str] | None = None) -> User:
         """Change a user's role or stacks for all new requests. Their credential and sessions remain valid.
 
-        Their open streams and terminals close, except on a manager that runs version 0.3.0.
+        Their open streams and terminals close.
         None keeps the current value, and empty ``stacks`` removes the limit. Raises InvalidArgument or NotFound.
         """
 

@@ -161,4 +161,4 @@ def _describe_missing_support(node: Node) -> str:
         return ""
     if NodeCapability.OVERLAY not in capabilities:
         return "does not run as root or does not support overlay networks"
-    return "has no working sandbox or runs an older version"
+    return "has no working sandbox"

@@ -78,11 +78,7 @@ class TaskLogPrinter:
         self._output.flush()
         for missing in batch.missing:
             self.incomplete = True
-            lost = (
-                "its requests; if it runs an earlier version, upgrade it"
-                if self._requests
-                else "the lines of its tasks"
-            )
+            lost = "its requests" if self._requests else "the lines of its tasks"
             self._output.print_error(f"no logs from {missing}", [f"the output above is missing {lost}"])
         for node in batch.unsearched:
             self._output.print_to_stderr(

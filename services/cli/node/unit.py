@@ -1,7 +1,7 @@
 """Starts a node through its systemd unit, for ``supervisor up`` on a host where a unit runs that node.
 
 Otherwise, the node would run in the user's terminal and stop with it, while its unit stays inactive. The Debian
-package runs this module as a program, to record the node of an earlier release before that node restarts.
+package runs this module as a program, to record a 0.5.0 node, which wrote no record, before that node restarts.
 """
 
 from __future__ import annotations

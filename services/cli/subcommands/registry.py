@@ -81,9 +81,6 @@ async def _log_in(context: Context, flags: argparse.Namespace) -> None:
     )
     if result.problem:
         context.output.print_to_stderr(f"warning: cannot check the login against {registry}: {result.problem}")
-    if result.outdated_nodes:
-        names = ", ".join(result.outdated_nodes)
-        context.output.print_to_stderr(f"warning: these nodes ignore stored logins until you upgrade them: {names}")
     context.output.print_line(f"stored the {'unchecked ' if result.problem else ''}login to {registry} for {owner}")
 
 

@@ -12,7 +12,7 @@ from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag, add_no_trunc_flag
-from swarmbus.kit.errors import NotFound, SwarmError, Unimplemented
+from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.paused_activities import describe_pauses
@@ -37,11 +37,10 @@ async def _explain_object_or_list_issues(context: Context, flags: argparse.Names
     if flags.ref is None:
         issues = await client.issues.list(with_logs=True)
         lines = [to_json(issues)] if flags.json else list(format_issues(issues, now))
-        with suppress(Unimplemented):
-            operations = () if flags.json else await client.operations.list(stale=True)
-            lines += (
-                each.describe_progress() for each in operations if each.state.is_active and not each.is_abandoned(now)
-            )
+        operations = () if flags.json else await client.operations.list(stale=True)
+        lines += (
+            each.describe_progress() for each in operations if each.state.is_active and not each.is_abandoned(now)
+        )
         with suppress(SwarmError):  # The issues matter more than this note.
             if not flags.json and (pauses := describe_pauses(await client.clusters.get(stale=True))):
                 lines.append(pauses)

@@ -149,7 +149,7 @@ class LogBatch(Value, frozen=True, kw_only=True):
     found_refs: tuple[str, ...] = ()
     """The selector's ``removed_refs`` for which a node has a log, even if none of its lines were selected."""
     recording: Literal["", "started", "continued"] = ""
-    """In the first batch of a request log, whether gateways were already recording. An older leader doesn't set it."""
+    """In the first batch of a request log, whether gateways were already recording."""
 
 
 def format_request_source(service: ServiceId, node: NodeId) -> TaskId:

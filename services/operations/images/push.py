@@ -41,7 +41,6 @@ from swarmbus.kit.errors import (
     ResourceExhausted,
     SwarmError,
     Unavailable,
-    Unimplemented,
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
@@ -75,7 +74,6 @@ REPLICATION_ATTEMPTS_MAX: Final = 3
 PARALLEL_QUERIES: Final = 8
 QUERY_TIMEOUT_S: Final = 10.0
 """How long to wait for a node's reply to whether it has an image."""
-_USAGE_EXIT_CODE: Final = 2
 
 
 class ImageUploadSource(NamedTuple):
@@ -233,7 +231,6 @@ async def copy_image_to_stack(context: Context, image: str, stack: str) -> str:
             code, output = 1, (str(error) or "timed out").encode()
         if code:
             reason = output.decode(errors="replace").strip().removeprefix("error: ")[:ERROR_CHARACTERS_MAX]
-            reason = "it runs an older version; upgrade it" if code == _USAGE_EXIT_CODE else reason
             failure = f"{await _get_task_node_name(context, task)}: {reason}"
         elif (copies := copies + 1) == 2:
             break
@@ -317,12 +314,7 @@ async def _open_stack_store(context: Context, stack: str) -> _UploadTarget:
         raise InvalidArgument.at("stack", "is not a valid stack name", stack)
     started_at = context.clock.monotonic()
     while True:
-        try:
-            found = await context.client.images.open_stack_store()
-        except Unimplemented:
-            raise FailedPrecondition(
-                "cannot upload a stack's image, because a manager runs an older version: ask an admin to upgrade it"
-            ) from None
+        found = await context.client.images.open_stack_store()
         waited_s = context.clock.monotonic() - started_at
         if len(found.tasks) > 1 or (found.tasks and (not found.starting or waited_s > OTHER_NODES_TIMEOUT_S)):
             return _UploadTarget(found.tasks, image_names.STACK_IMAGES_PORT, stack=stack)
@@ -403,7 +395,7 @@ async def _upload_to_task(
             await source.prepare(frozenset())
         return await asyncio.to_thread(load)
     code, output, _ = await context.client.exec.run(task.id, target.build_command(StoreOperation.HELD, source.image_id))
-    # The output has the image's digest and then the task's layers. Older nodes don't report their layers.
+    # The output has the image's digest and then the task's layers.
     known, *held = output.decode(errors="replace").splitlines() if code == 0 and output else [""]
     notify(None if known else frozenset(held))
     if not known:

@@ -38,7 +38,7 @@ def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str, 
         raise error
     if matching and not any(has_capability(each, NodeCapability.RUNTIMES) for each in matching):
         error = FailedPrecondition(f"cannot run {title}: no node can install runtimes")
-        error.add_note("a node needs this version of swarmbus, the process driver, and glibc; see `swarmctl node ls`")
+        error.add_note("a node needs the process driver and glibc; see `swarmctl node ls`")
         raise error
 
 

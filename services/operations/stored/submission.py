@@ -32,7 +32,7 @@ async def run_operation(
     if HELD_SUBJECTS.get().isdisjoint(map(str.lower, kind.describe(arguments).subjects)):
         try:
             operation = await submit_operation(context, kind, arguments)
-        except Unimplemented:
+        except Unimplemented:  # The leader is in safe mode, or has 0.5.0 and lacks this kind of operation.
             pass
         else:
             return msgspec.msgpack.decode(await follow_operation(context, operation), type=kind.result)

@@ -21,9 +21,7 @@ UNREADABLE_ISSUES = Issue(
     name="cluster",
     severity=WARN,
     text="the leader's list of issues cannot be read, so the cluster may have problems that aren't shown",
-    **suggest(
-        "run ", host_command("supervisor doctor"), " on the leader, and upgrade it if it runs an earlier version"
-    ).fields,
+    **suggest("run ", host_command("supervisor doctor"), " on the leader").fields,
 )
 _SERVICE_NOUNS = ("service", "job", "system service")
 _KINDS = (("service", "services"), ("node", "nodes"), ("volume", "volumes"))
@@ -73,9 +71,7 @@ def _find_rollback_stack(issue: Issue) -> str:
 
 def _find_linked_object(issue: Issue, state: Json) -> str:
     found = []
-    if issue.kind == "certificate" and not issue.service_id:  # An earlier leader doesn't name the service.
-        found = [each for each in state["services"] if each["certificate"].lower() == issue.id]
-    elif issue.kind == "backup":
+    if issue.kind == "backup":
         found = [each for each in state["volumes"] if each["backup"] and each["backup"]["job"] == issue.id]
     elif issue.kind == "volume":
         found = [each for each in state["volumes"] if each["name"] == issue.name]

@@ -36,8 +36,8 @@ export function formatUsage(service, state) {
   return cpus === null || !service.running ? "" : `${cpus.toFixed(2)} CPU · ${bytes(memory)}`;
 }
 
-// The usage of a node's whole host. It is undefined for nodes of earlier releases, while the cluster has no leader, and
-// for users who are limited to certain stacks.
+// The usage of a node's whole host. It is undefined while the cluster has no leader, and for users who are limited to
+// certain stacks.
 export const hostUsage = (node, state) => state.use.hosts[node.id];
 
 // A paused or drained node stays that way, so its icon doesn't show progress.

@@ -25,12 +25,9 @@ const describeOwner = (stack) => (stack ? `stack ${stack}` : "all stacks");
 const input = (name, attributes) =>
   el("input", { name, autocomplete: "off", autocapitalize: "off", spellcheck: "false", required: true, ...attributes });
 
-function reportStored(registry, { problem, outdated_nodes: outdated }) {
-  const warnings = [
-    problem && `The login could not be checked, so it may not work: ${problem}`,
-    outdated.length > 0 && `These nodes ignore stored logins until you upgrade them: ${outdated.join(", ")}`,
-  ].filter(Boolean);
-  if (warnings.length) confirm(`Stored the login to ${registry}`, messageLines(warnings.join("\n")));
+function reportStored(registry, { problem }) {
+  const warning = `The login could not be checked, so it may not work: ${problem}`;
+  if (problem) confirm(`Stored the login to ${registry}`, messageLines(warning));
   else toast(`Checked and stored the login to ${registry}`);
 }
 

@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from swarmbus.kit.errors import NotFound, SwarmError, Unavailable, Unimplemented
+from swarmbus.kit.errors import NotFound, SwarmError, Unavailable
 from swarmbus.kit.model.networking.engine_names import NETWORK_PREFIX, NODE_LABEL
 from swarmbus.kit.runtime.host.resolver import standalone_resolver_path
 from swarmbus.spec.json import BadRequest, Json
@@ -29,9 +29,6 @@ from swarmbus.web.shell.context import HandlerContext, json_response, read_json_
 from swarmbus.web.shell.engine import EngineProxy
 
 CREATE_ONLY_HINT = "accepts containers only when they are created: recreate the container with docker run"
-OLDER_MANAGER = (
-    "a manager runs an older version that does not support standalone containers: upgrade the managers first"
-)
 
 
 class ContainerHandlers:
@@ -50,8 +47,7 @@ class ContainerHandlers:
             # The cluster doesn't have the network either, so let the engine report the error.
             return await engine.forward_request(request)
         except SwarmError as error:
-            cause = Unimplemented(OLDER_MANAGER) if isinstance(error, Unimplemented) else error
-            status, text = errors.to_http_error(cause)
+            status, text = errors.to_http_error(error)
             return json_response({"message": f"Could not attach to network {', '.join(names)}: {text}"}, status=status)
 
     async def _create_on_cluster_networks(

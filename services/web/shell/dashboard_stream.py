@@ -23,7 +23,7 @@ PACE_S = 1.0
 ISSUES_INTERVAL_S = 14.0
 """How often a healthy cluster's issues are read while the store doesn't change, as with 5xx responses."""
 _TABLES = ("node", "service", "task", "cluster", "secret", "config", "volume")
-"""The store tables to watch, limited to those that leaders of every release support.
+"""The store tables to watch.
 
 Local volumes aren't listed, but a change to one also changes its service or task.
 """

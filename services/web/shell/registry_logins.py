@@ -5,7 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 from msgspec.structs import asdict
 
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import get_stack_name
 from swarmbus.kit.model.security.stored_logins import get_image_registry, parse_registry
 from swarmbus.spec.json import JsonObjectReader, read_object_strictly
@@ -25,13 +25,10 @@ class RegistryLoginHandlers:
         )
 
     async def list(self, request: web.Request) -> web.StreamResponse:
-        """Return the logins, each with the services that it applies to. A cluster of an earlier version has none."""
+        """Return the logins, each with the services that it applies to."""
         self._context.require_write_access(request, "registry logins")
         client = self._context.client
-        try:
-            logins = await client.registries.list(stale=True)
-        except Unimplemented:
-            logins = ()
+        logins = await client.registries.list(stale=True)
         users: dict[tuple[str, str], list[str]] = {}
         for service in await client.services.list(stale=True) if logins else ():
             if service.spec.task.driver == "docker":

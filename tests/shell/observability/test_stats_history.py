@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.metrics_table import build_history_table
 from swarmbus.cli.swarmctl import main
-from swarmbus.kit.errors import NotFound, Unimplemented
+from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.metrics_history import METRICS, MetricsMark, MetricsPoint, ServiceMetrics
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.operations.metrics_summary import ROWS_MAX, summarize_history
@@ -74,12 +74,11 @@ def test_stats_since_explains_missing_history(served: ServedSocket, capsys: Capt
 
 
 def test_stats_since_reports_errors_with_hints(served: ServedSocket, capsys: Capture) -> None:
-    served.server.fail_before[METRICS.name] = deque((Unimplemented("unknown method"), NotFound("no such service")))
+    served.server.fail_before[METRICS.name] = deque((NotFound("no such service"),))
     for since, message in (
         ("yesterday", "is not a duration"),
         ("0", "must be more than 0"),
         ("8d", "must be at most 7d"),
-        ("7d", "upgrade the managers"),
         ("7d", "name a service and not a task"),
     ):
         assert main(["stats", "--since", since, "web.1"]) != 0

@@ -26,7 +26,7 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ControlS
 
 
 def serve_lines(served: ControlServer, *texts: str) -> None:
-    """Create the service ``web``, whose log has these lines whatever the request's options, as with an older node."""
+    """Create the service ``web``, whose log has these lines whatever the request's options."""
     assert main(["service", "create", "--name", "web", "-d", "--driver", "process", "--", "run"]) == CommandExitCode.OK
     (task,) = served.state.tasks.values()
     source = {"task_id": task.id, "node_id": NodeId("n1"), "service_id": task.service_id, "stream": LogStream.STDOUT}
@@ -34,12 +34,11 @@ def serve_lines(served: ControlServer, *texts: str) -> None:
     served.log_batches = [LogBatch(lines=tuple(lines))]
 
 
-def test_client_applies_grep_before_tail_for_logs_from_older_nodes(served: ControlServer, capsys: Text) -> None:
-    serve_lines(served, *map(str, range(30)))
-    capsys.readouterr()
+def test_logs_command_requests_tail_of_matching_lines(served: ControlServer, capsys: Text) -> None:
+    serve_lines(served)
     assert main(["logs", "--raw", "--grep", "^1.", "--tail", "2", "web"]) == 0
-    assert capsys.readouterr().out == "18\n19\n"
-    assert served.log_requests[-1].options.tail == -1, "an older node would apply the tail before the pattern"
+    options = served.log_requests[-1].options
+    assert (options.grep, options.grep_tail, options.tail) == ("^1.", 2, -1)
     assert main(["logs", "--grep", "(", "web"]) == CommandExitCode.USAGE
     assert "is not a regular expression" in capsys.readouterr().err
 

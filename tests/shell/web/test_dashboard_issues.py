@@ -28,7 +28,7 @@ def test_dashboard_shows_issues_that_only_leader_knows(tmp_path: Path) -> None:
         web.server.leader_issues = (Issue(kind="disk", id="n:/", name="alpha", severity="bad", text="a disk is full"),)
         state = read_until(address, "/ui/pictures", lambda state: state["verdict"]["standing"] == "bad")
     assert [each["text"] for each in state["needs"]] == ["a disk is full"]
-    assert state["use"]["hosts"] == {}, "this manager lacks control.node_usage, like one of an earlier release"
+    assert state["use"]["hosts"] == {}
 
 
 def read_until(

@@ -69,7 +69,3 @@ def test_previewing_invalid_spec_returns_error_and_changes_nothing(address: str)
     assert "name" in text
     assert fetch(f"{address}/ui/plan?service=other", {"Name": "x"}, **TOKEN)[0] == 404
     assert '"Name":"web"' in fetch(f"{address}/services", **TOKEN)[1]
-
-
-def test_registry_logins_are_empty_when_manager_cannot_store_them(address: str) -> None:
-    assert fetch(f"{address}/ui/registry-logins", **TOKEN) == (200, "[]")

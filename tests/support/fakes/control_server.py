@@ -41,6 +41,8 @@ from swarmbus.kit.messages.images import RESOLVE, RegistryImage, ResolveImage
 from swarmbus.kit.messages.method import USER, Call, Empty
 from swarmbus.kit.messages.metrics_history import METRICS, MetricsReply, ServiceMetrics
 from swarmbus.kit.messages.quotas import CHECK_QUOTAS, CheckQuotasReply
+from swarmbus.kit.messages.registry_logins import LIST_LOGINS, LoginList
+from swarmbus.kit.messages.stored_operations import LIST_OPERATIONS, OperationList
 from swarmbus.kit.model.ids import ClusterId, ExecId, NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import (
     Cluster,
@@ -183,6 +185,8 @@ class ControlServer:
         self.register(table, issues.LIST_ISSUES, self._list_issues)
         self.register(table, METRICS, lambda context, request: MetricsReply(services=self.metrics))
         self.register(table, NODE_USAGE, lambda context, request: NodeUsageList())
+        self.register(table, LIST_OPERATIONS, lambda context, request: OperationList())
+        self.register(table, LIST_LOGINS, lambda context, request: LoginList())
         self.register(table, CHECK_QUOTAS, lambda context, request: CheckQuotasReply())
         self.register(table, CHECK_DEPLOYMENT, self._check_deployment)
         self.register(table, control.COUNT_TASKS, lambda context, request: join_parts(list(count_tasks(self.state))))

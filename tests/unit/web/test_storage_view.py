@@ -163,7 +163,9 @@ def test_volume_has_issue_of_its_backup() -> None:
 def test_issue_links_to_affected_object(issue: tuple[str, ...], opens: tuple[str, str], text: str) -> None:
     kind, object_id, name, summary = issue
     state = seen(SHOP, backup(), local=(VOLUME,))
-    [each] = shown_needs((Issue(kind=kind, id=object_id, name=name, severity="warn", text=summary),), state)
+    service_id = "shop" if kind == "certificate" else ""
+    found = Issue(kind=kind, id=object_id, name=name, severity="warn", text=summary, service_id=service_id)
+    [each] = shown_needs((found,), state)
     assert ((each["kind"], each["id"]), each["text"]) == (opens, text)
 
 
