@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmbus.kit.model.objects import Object
+from swarmbus.migrations.declared_tasks import declare_tasks
 
 
 class StoreStep(NamedTuple):
@@ -19,7 +20,7 @@ class DiskStep(NamedTuple):
     """Takes the state directory."""
 
 
-STEPS: Final[tuple[StoreStep | DiskStep, ...]] = ()
+STEPS: Final[tuple[StoreStep | DiskStep, ...]] = (StoreStep(declare_tasks),)
 
 
 def upgrade_object(stored: Object, done: int = 0) -> Object:

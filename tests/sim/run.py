@@ -20,6 +20,7 @@ from typing import Any
 
 import pysyncobj.syncobj
 
+from swarmbus.dispatcher.core.base.object_lookup import find_cluster
 from tests.sim.checkers import all_checkers
 from tests.sim.checkers.autoscaling import Autoscaling
 from tests.sim.checkers.canary import CanaryReleases
@@ -244,8 +245,9 @@ async def _scaling_story(world: World, result: Result, faults: tuple[Fault, ...]
     await workload.resume_autoscaling()
     workload.reduce_load()
     await _converge(world, workload.list_unsettled_services)
-    version = world.reference.state.version
+    version, cluster = world.reference.state.version, find_cluster(world.reference.state, "")
     await asyncio.sleep(NO_WRITES_S)
+    version += find_cluster(world.reference.state, "").migrated != cluster.migrated  # A leader records this once.
     if world.reference.state.version != version:
         raise Broken(NO_WRITES, f"the store went from version {version} to {world.reference.state.version}")
     for checker in world.checkers:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from swarmbus.features.volume_backups.legacy_tasks import read_legacy_backup_task
 from swarmbus.features.volume_backups.records import (
     BACKUP_SERVER_SECRET,
     FILL,
@@ -18,7 +17,6 @@ from swarmbus.kit.model.objects_part import ObjectsPart, SystemSecretType
 
 PART: Final = ObjectsPart(
     system_tasks=(Backup, Restore, BackupStore),
-    read_legacy_task=read_legacy_backup_task,
     task_commands=(SAVE, FILL, STORE),
     temporary_labels=(RESTORE_TEST_JOB_LABEL,),
     system_secrets=(

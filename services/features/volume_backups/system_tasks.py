@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Final
+from typing import ClassVar, Final, Self
+
+from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
@@ -56,6 +58,9 @@ class BackupStore(SystemTask, frozen=True, kw_only=True):
     @property
     def data_node_id(self) -> NodeId:
         return self.node_id
+
+    def with_node(self, node_id: NodeId) -> Self:
+        return replace(self, node_id=node_id)
 
 
 def is_cluster_job(spec: ServiceSpec) -> bool:

@@ -11,13 +11,11 @@ from swarmbus.features.volume_moves.system_tasks import (
     MoveReceive,
     MoveSend,
     is_move_secret_name,
-    read_legacy_move_task,
 )
 from swarmbus.kit.model.objects_part import ObjectsPart, SystemSecretType
 
 PART: Final = ObjectsPart(
     system_tasks=(MoveSend, MoveReceive),
-    read_legacy_task=read_legacy_move_task,
     task_commands=(SEND, RECEIVE),
     system_secrets=(
         # Match by name, because a move's secret is created before its services.

@@ -11,7 +11,6 @@ from typing import ClassVar, Final
 
 from swarmbus.kit.model.ids import NodeId, SecretId
 from swarmbus.kit.model.specs import TaskSpec
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.task_declarations import VolumeTask
 
 SEND: Final = ("swarmctl", "volume", "send")
@@ -53,19 +52,6 @@ class MoveReceive(_MoveTask, frozen=True, kw_only=True):
     """A service that receives a volume from another node."""
 
     KIND: ClassVar[str] = "move-receive"
-
-
-def read_legacy_move_task(task: TaskSpec) -> MoveSend | MoveReceive | None:
-    """Recognize a move's template that has no valid declaration."""
-    copy, command = task.copies, (*task.container.command, *task.container.args)
-    if copy is None:
-        return None
-    volume = VolumeKey(engine=copy.engine, name=copy.name)
-    if copy.moves_to:
-        return MoveSend(volume=volume, target=NodeId(copy.moves_to), is_final=copy.stop)
-    if copy.is_new and command[: len(RECEIVE)] == RECEIVE:
-        return MoveReceive(volume=volume)
-    return None
 
 
 def build_move_secret_name(move_id: str) -> str:

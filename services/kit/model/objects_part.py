@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.extensions import LEADER_KINDS, LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND
-from swarmbus.kit.model.specs import Annotations, TaskSpec
+from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.task_declarations import SystemTask
 
 
@@ -47,8 +47,6 @@ class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
 
     system_tasks: tuple[type[SystemTask], ...] = ()
     """The kinds of system task that the feature declares in the services that it creates."""
-    read_legacy_task: Callable[[TaskSpec], SystemTask | None] | None = None
-    """Recognizes a template of those kinds without a valid declaration, such as one that an earlier release stored."""
     task_commands: tuple[tuple[str, ...], ...] = ()
     """The commands that those tasks run, without arguments. An agent doesn't warn that they can read a manager's keys."""
     temporary_labels: tuple[str, ...] = ()

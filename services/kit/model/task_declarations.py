@@ -1,21 +1,19 @@
 """Defines the base types of system tasks, and the declaration in which a task template states its kind and parameters.
 
-The declaration is a container label. Earlier releases store it, ignore it, and reserve its prefix for admins.
+The declaration is a container label, which only admins can set.
 
 Invariants:
 
-- A declaration has the fingerprint of the fields that it describes, and is ignored once they differ. Older clients,
-  ``service update``, and a cluster restore change those fields without updating the label. A backup would otherwise
-  report one destination and write to another.
-- A stored template gets a new declaration only together with a change to those fields. A change to the label alone
-  would show in a plan and replace tasks.
+- A declaration has the fingerprint of the fields that it describes, and is ignored once they differ. A backup would
+  otherwise report one destination and write to another. The leader renews it in an update (``redeclare_system_task``).
+- A change to the label alone replaces no task.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -27,6 +25,7 @@ from swarmbus.kit.model.value import Value
 
 DECLARATION_LABEL: Final = "swarmbus.system-task"
 _FINGERPRINT_BYTES: Final = 8
+_ON_NODE: Final = "node.id=="
 
 
 class SystemTask(Value, frozen=True, kw_only=True):
@@ -58,6 +57,10 @@ class SystemTask(Value, frozen=True, kw_only=True):
         """The node that has the task's data outside any volume. After a cluster restore, the task follows its hostname."""
         return None
 
+    def with_node(self, node_id: NodeId) -> Self:
+        """Return the kind of the same task if its constraints require this node, or none if the ID is empty."""
+        return self
+
 
 class VolumeTask(SystemTask, frozen=True, kw_only=True):
     """A system task that reads or creates a local volume, as specified by ``TaskSpec.copies``."""
@@ -76,7 +79,7 @@ class RestoreTask(VolumeTask, frozen=True, kw_only=True):
     replaces: str | None = None
     """The node that had the pinned copy when the user confirmed the restore, or empty if no copy was pinned.
 
-    None if the leader doesn't pin the result, as in a restore test or the job of an older client.
+    None if the leader doesn't pin the result, as in a restore test.
     """
 
 
@@ -116,6 +119,12 @@ def read_declaration(task: TaskSpec, kinds: Mapping[str, type[SystemTask]]) -> S
         return msgspec.convert(declaration.parameters, kinds[declaration.kind])
     except (msgspec.DecodeError, RecursionError):
         return None
+
+
+def find_required_node(task: TaskSpec) -> NodeId:
+    """Return the ID of the node that a template's constraints require, or an empty one."""
+    ids = (each.removeprefix(_ON_NODE) for each in task.placement.constraints if each.startswith(_ON_NODE))
+    return NodeId(next(ids, ""))
 
 
 def _fingerprint(task: TaskSpec) -> str:

@@ -182,7 +182,6 @@ def test_operator_can_create_native_process_only_if_confined(user: User) -> None
     assert "host access (capability add)" in denial(create(confined(capability_add=("SYS_ADMIN",))), user=user)
     assert "not an application in one" in denial(create(confined(f"127.0.0.1:9/x@{DIGEST}")), user=user)
     imitation = confined(command=SERVE_IMAGES)
-    assert "command of a system service" in denial(create(imitation), user=user)
     assert classify_system_task(imitation.spec) is None
     ports = EndpointSpec(ports=(PortConfig(target_port=80, published_port=STACK_IMAGES_PORT),))
     squatter = replace(confined(), spec=replace(confined().spec, endpoint=ports))

@@ -29,8 +29,10 @@ from swarmbus.kit.model.objects import Config, Meta, Network, Secret, Service
 from swarmbus.kit.model.security.sign_ins import decode_sign_ins
 from swarmbus.kit.model.security.stored_logins import decode_auth, get_login_scope, get_secret_auth
 from swarmbus.kit.model.stored_operations import OperationState, decode_operations
+from swarmbus.kit.model.task_declarations import read_declaration
 from swarmbus.kit.model.workloads.app_variables import RecordEntries
 from swarmbus.kit.model.workloads.setting_entries import parse_settings
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, with_meta
 from swarmbus.kit.state.transaction import Transaction
@@ -74,6 +76,9 @@ def migrate_store(inspection: RaftFileInspector) -> StoreState:
         result, _ = store.apply(Transaction(client="migration", sequence=number, at=1.0, ops=tuple(ops)))
         assert result.conflict is None
     assert not plan_migration(store)
+    for task in (each.task for each in store.templates.values()):
+        if kind := classify_system_task(task):
+            assert read_declaration(task, {kind.KIND: type(kind)}) == kind
     return store
 
 

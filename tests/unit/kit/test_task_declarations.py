@@ -5,15 +5,18 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.dispatcher.core.permissions.reserved_labels import service_label_denial
 from swarmbus.features.volume_backups.records import KEY, STORE
 from swarmbus.features.volume_backups.spec.destinations import parse_destination
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, TESTED_VOLUME, BackupStore
 from swarmbus.features.volume_backups.workflows import jobs
+from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Secret
+from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Placement, SecretSpec, ServiceSpec, TaskSpec
@@ -22,7 +25,14 @@ from swarmbus.kit.model.task_declarations import DECLARATION_LABEL, declare_syst
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
 from swarmbus.kit.model.workloads.stack_image_store import build_stack_store_spec
-from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task, imitates_system_task
+from swarmbus.kit.model.workloads.system_tasks import (
+    ImageStore,
+    StackImageStore,
+    classify_system_task,
+    redeclare_system_task,
+)
+from swarmbus.kit.state.state import StoreState
+from swarmbus.kit.state.transaction import Transaction, create
 from swarmbus.operations.images.push import build_image_store_spec
 
 DATA = VolumeKey(engine="docker", name="data")
@@ -64,7 +74,7 @@ EDITED_JOB = with_container(JOB, command=(*JOB.task.container.command[:-1], "s3:
         build_stack_store_spec(),
     ],
 )
-def test_new_system_task_declares_what_older_leaders_read_from_its_command(spec: ServiceSpec) -> None:
+def test_new_system_task_declares_what_migration_reads_from_its_command(spec: ServiceSpec) -> None:
     legacy = classify_system_task(with_container(spec, labels={}))
     assert legacy is not None
     assert read_declaration(spec.task, {legacy.KIND: type(legacy)}) == classify_system_task(spec) == legacy
@@ -88,8 +98,6 @@ def test_operator_cannot_write_declaration_or_use_one_in_confined_process() -> N
     declared = declare_system_task(confined, ImageStore())
     assert not task_host_access(confined.task)
     assert classify_system_task(declared) is None
-    assert imitates_system_task(declared.task)
-    assert task_host_access(declared.task)
     assert DECLARATION_LABEL in service_label_denial(declared, confined)
 
 
@@ -129,6 +137,39 @@ def test_declaration_is_ignored_after_template_is_edited(original: ServiceSpec, 
 def test_declaration_alone_never_changes_stored_backup_job(spec: ServiceSpec, to: str) -> None:
     assert configure(spec, to) == spec
     assert configure(spec, to, cron="@hourly").task == spec.task
+
+
+def test_update_declares_task_again() -> None:
+    state, spec = StoreState(), build_stack_store_spec()
+    state.apply(Transaction(client="c", sequence=1, at=1.0, ops=(create(Service(id="s", spec=spec)),)))
+    request = UpdateServiceRequest(service_id="s", version=1, spec=with_container(spec, env=("STACK_IMAGES_BYTES=5",)))
+    task = update_service(state, request, 2.0).obj.spec.task
+    assert task.container.env == ("STACK_IMAGES_BYTES=5",)
+    assert read_declaration(task, {StackImageStore.KIND: StackImageStore})
+
+
+def test_renewed_declaration_of_backup_store_follows_its_constraint() -> None:
+    moved = replace(STORE_SPEC, task=replace(STORE_SPEC.task, placement=Placement(constraints=("node.id==n3",))))
+    declared = read_declaration(redeclare_system_task(STORE_SPEC, moved).task, {BackupStore.KIND: BackupStore})
+    assert declared == BackupStore(node_id=NodeId("n3"), path="/srv")
+
+
+@pytest.mark.parametrize(
+    ("original", "edited"),
+    [
+        (JOB, EDITED_JOB),
+        (JOB, replace(JOB, task=replace(JOB.task, copies=None))),
+        (build_image_store_spec(), with_container(build_image_store_spec(), command=("sleep",))),
+    ],
+)
+def test_update_that_falsifies_declaration_is_rejected(original: ServiceSpec, edited: ServiceSpec) -> None:
+    with pytest.raises(InvalidArgument, match="cannot change the command or volume of system service"):
+        redeclare_system_task(original, edited)
+
+
+def test_update_with_its_own_declaration_is_accepted() -> None:
+    changed = configure(JOB, "s3://host/two")
+    assert redeclare_system_task(JOB, changed) is changed
 
 
 def test_viewer_cannot_read_backup_destination_in_declaration() -> None:

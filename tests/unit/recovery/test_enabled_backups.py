@@ -26,7 +26,7 @@ from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.volumes import KeepVolumeRequest
 from swarmbus.kit.model.objects import EngineDescription, Extension, Resource, SavedVolume, Secret, Service, Task
-from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL
+from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Global, Mount, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import MountType, TaskState
@@ -59,7 +59,7 @@ class Cluster(MemorySwarm):
         self.create_service(with_volume())
         self.write(create(Extension(id="kind", spec=records.RECOVERY_KIND_SPEC)))
         for name, value in VALUES.items():
-            labels = {LEGACY_SYSTEM_LABEL: ""} if mode and records.is_recovery_secret_name(name) else {}
+            labels = {SYSTEM_SECRET_LABEL: ""} if mode and records.is_recovery_secret_name(name) else {}
             annotations = Annotations(name=name, labels=labels)
             self.write(create(Secret(id=name, spec=SecretSpec(annotations=annotations, data=value.encode()))))
         self.settings = Settings(

@@ -70,7 +70,6 @@ from swarmbus.kit.model.objects import (
     Resource,
     Secret,
     Service,
-    SpecVersion,
     Task,
     Volume,
 )
@@ -95,7 +94,7 @@ from swarmbus.kit.state.state import StateSnapshot, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, with_meta
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.kit.state.transaction_checks import is_being_updated
-from swarmbus.migrations.steps import upgrade_object
+from swarmbus.migrations.backup_parts import upgrade_backup_part
 
 _WITH_SERVICE = frozenset({Table.SPEC, Table.SERVICE, Table.TASK})
 _RESTORED_LAST = frozenset({Table.NODE, Table.CLUSTER})
@@ -211,7 +210,7 @@ def plan_backup_restore(
     ``RestoreRequest`` describes the options. Raises InvalidArgument if an item is not a valid store object.
     """
     restore = _PartRestore(state, at, has_local_volumes=has_local_volumes, is_recovery=is_recovery)
-    written = sum(restore.add(upgrade_object(_decode_stored_object(each))) for each in stored)
+    written = sum(map(restore.add, upgrade_backup_part(map(_decode_stored_object, stored))))
     ops = (
         create(obj) if (old := state.get(*key)) is None else build_update_op(obj, base=old.meta.version)
         for key, obj in restore.objects.items()
@@ -237,15 +236,6 @@ class _PartRestore:
         writes: dict[tuple[Table, str], Object] = {
             (TABLE_OF[type(each)], each.id): each for each in self._build_objects(obj)
         }
-        if isinstance(obj, Service) and belongs_to_command(obj):
-            # Earlier releases back up such a job, with its finished tasks in front of it.
-            own = (
-                key
-                for key, each in self.objects.items()
-                if isinstance(each, Task | SpecVersion) and each.service_id == obj.id
-            )
-            for key in list(own):
-                del self.objects[key]
         self.objects |= writes
         return bool(writes)
 

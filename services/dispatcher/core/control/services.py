@@ -92,7 +92,7 @@ from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
 from swarmbus.kit.model.workloads.spec_features import FEATURES, PORT_POLICIES, list_removed_features
-from swarmbus.kit.model.workloads.system_tasks import is_temporary_service
+from swarmbus.kit.model.workloads.system_tasks import is_temporary_service, redeclare_system_task
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -258,6 +258,7 @@ def _apply_new_spec(
     if type(service.spec.mode) is not type(spec.mode):
         raise Unimplemented("a service cannot change its mode; create a new service instead")
     spec = normalize_replicas(with_default_isolation(with_network_ids(view, spec), service.spec), service.spec)
+    spec = redeclare_system_task(service.spec, spec)
     spec = spec if is_same_work(service.spec, spec) else _with_current_secrets(view, service, spec)
     _validate_spec(view, spec, raft, service.spec)
     version = next_spec_version(view, service) if needs_new_version(service.spec, spec) else service.spec_version

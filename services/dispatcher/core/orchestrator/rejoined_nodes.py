@@ -47,7 +47,7 @@ from swarmbus.kit.model.specs import NodeSpec, ServiceSpec
 from swarmbus.kit.model.states import Availability, TaskState
 from swarmbus.kit.model.storage.local_volumes import UNKNOWN_NODE, VolumeKey, build_local_volume_id, get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraint
-from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task, redeclare_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
@@ -296,4 +296,4 @@ def _with_node_ids(spec: ServiceSpec, ids: Mapping[NodeId, NodeId]) -> ServiceSp
 
     placement = spec.task.placement
     placement = replace(placement, constraints=tuple(map(translate, placement.constraints)))
-    return replace(spec, task=replace(spec.task, placement=placement))
+    return redeclare_system_task(spec, replace(spec, task=replace(spec.task, placement=placement)))

@@ -32,7 +32,7 @@ from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.scaling_specs import METRIC_LABEL
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
 from swarmbus.kit.model.security.secret_fingerprints import FINGERPRINT, REJECTED_FINGERPRINT_LABEL
-from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL, LOGIN_STACK_LABEL, REGISTRY_LABEL
+from swarmbus.kit.model.security.stored_logins import LOGIN_STACK_LABEL, REGISTRY_LABEL, SYSTEM_SECRET_LABEL
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, SHARED_LABEL, STACK_LABEL
 from swarmbus.kit.model.storage.local_volumes import BACKGROUND_COPY_LABEL, PIN_LABEL
@@ -165,7 +165,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     SHARED_LABEL: ADMINS_ONLY,
     ADMIN_RECORD_LABEL: ADMINS_ONLY,
     UNCHANGED_RECORD_LABEL: ADMINS_ONLY,  # ``unchanged_variables`` has the exception.
-    LEGACY_SYSTEM_LABEL: ADMINS_ONLY,
+    SYSTEM_SECRET_LABEL: ADMINS_ONLY,
     REGISTRY_LABEL: ADMINS_ONLY,
     LOGIN_STACK_LABEL: ADMINS_ONLY,
     ORDERED_FROM: ADMINS_ONLY,

@@ -27,7 +27,7 @@ from swarmbus.features.recovery.records import (
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
-from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL
+from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.operations.context import Context, fetch_cluster_time
 
@@ -76,7 +76,7 @@ async def store_keys(context: Context, master_key: str) -> None:
     for secret in await context.client.secrets.list():
         # Version 0.4.0 lets an operator create and mount these names, and a rotation would deliver the key to them.
         is_key = secret.name.lower() in {MASTER_KEY_SECRET, DATA_KEY_SECRET} and secret.superseded_by is None
-        if is_key and LEGACY_SYSTEM_LABEL not in secret.spec.annotations.labels:
+        if is_key and SYSTEM_SECRET_LABEL not in secret.spec.annotations.labels:
             await context.client.secrets.remove(secret.id)
     await store_secrets(context, {MASTER_KEY_SECRET: master_key, DATA_KEY_SECRET: derive_data_key(master_key)})
 
@@ -86,8 +86,8 @@ async def store_secrets(context: Context, values: Mapping[str, str]) -> None:
     stored = (await _fetch_secrets(context, values)).values
     for name, value in values.items():
         if name not in stored:
-            # After a downgrade, only this label keeps operators from mounting the master key.
-            labels = {LEGACY_SYSTEM_LABEL: ""} if name in {MASTER_KEY_SECRET, DATA_KEY_SECRET} else {}
+            # `store_keys` removes a key without this label, because it may be an operator's.
+            labels = {SYSTEM_SECRET_LABEL: ""} if name in {MASTER_KEY_SECRET, DATA_KEY_SECRET} else {}
             await context.client.secrets.create(
                 SecretSpec(annotations=Annotations(name=name, labels=labels), data=value.encode())
             )

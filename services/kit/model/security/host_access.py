@@ -19,7 +19,6 @@ from swarmbus.kit.model.specs import ContainerSpec, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import list_source_names
 from swarmbus.kit.model.workloads.confinement import is_confined
-from swarmbus.kit.model.workloads.system_tasks import imitates_system_task
 
 DECLARED_FIELDS: Mapping[type[Struct], str] = {
     specs.ServiceSpec: "annotations task mode update rollback endpoint depends_on rebalance spelled_out autoscale metrics",
@@ -124,8 +123,6 @@ def _find_driver_access_settings(task: TaskSpec) -> Iterator[str]:
     container = task.container
     if is_confined(task):
         container = replace(container, isolation=_DEFAULT_CONTAINER.isolation)
-        if imitates_system_task(task):
-            yield "command of a system service"
     elif task.driver != "docker":
         yield f"driver {task.driver}"
     if task.driver_options not in _NETWORKS:

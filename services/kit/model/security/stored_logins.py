@@ -26,8 +26,8 @@ HUB_ADDRESS: Final = "https://index.docker.io/v1/"
 """The name of Docker Hub in an engine's credentials and in Docker's configuration."""
 REGISTRY_LABEL: Final = "swarmbus.registry"
 LOGIN_STACK_LABEL: Final = "swarmbus.registry.stack"
-LEGACY_SYSTEM_LABEL: Final = "swarmbus.alert"
-"""A label of every login. Version 0.3.0 doesn't know logins, but it keeps operators from using a secret with this label."""
+SYSTEM_SECRET_LABEL: Final = "swarmbus.alert"
+"""Marks logins and recovery keys as the cluster's own: the dashboard omits them, and only admins can set the label."""
 LOGIN_PURPOSE: Final = "holds a registry login"
 AUTH_BYTES_MAX: Final = 32 * 1024
 _SECRET_NAME: Final = re.compile(r"registry-login-[0-9a-f]{32}")
@@ -112,7 +112,7 @@ def is_login_secret_name(name: str) -> bool:
 
 
 def build_login_secret(registry: str, stack: str, auth: str) -> SecretSpec:
-    labels = {REGISTRY_LABEL: registry, LOGIN_STACK_LABEL: stack, LEGACY_SYSTEM_LABEL: ""}
+    labels = {REGISTRY_LABEL: registry, LOGIN_STACK_LABEL: stack, SYSTEM_SECRET_LABEL: ""}
     annotations = Annotations(name=build_login_secret_name(registry, stack), labels=labels)
     return SecretSpec(annotations=annotations, data=encode_auth(registry, decode_auth(auth)).encode())
 

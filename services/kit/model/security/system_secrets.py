@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.objects import Secret, Service, Volume
 from swarmbus.kit.model.objects_part import list_system_secret_types
-from swarmbus.kit.model.security.stored_logins import LEGACY_SYSTEM_LABEL, LOGIN_PURPOSE, is_login_secret_name
+from swarmbus.kit.model.security.stored_logins import LOGIN_PURPOSE, SYSTEM_SECRET_LABEL, is_login_secret_name
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 SystemSecrets = Mapping[str, str]
@@ -43,7 +43,7 @@ def find_system_secrets(
 
 def has_system_label(labels: Mapping[str, str]) -> bool:
     """Return whether a secret's labels mark it as one that users manage only through other commands."""
-    return LEGACY_SYSTEM_LABEL in labels or bool(find_label_purpose(labels))
+    return SYSTEM_SECRET_LABEL in labels or bool(find_label_purpose(labels))
 
 
 def find_label_purpose(labels: Mapping[str, str]) -> str:

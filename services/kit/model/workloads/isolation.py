@@ -1,8 +1,7 @@
 """Sets the default isolation mode in the specs of new native process services.
 
 A service that is stored without an isolation mode might predate this default. Such a service runs as the node's user,
-and must keep doing so. New services therefore store the default as an explicit value. Older managers and agents accept
-that value without changing their behavior.
+and must keep doing so. New services therefore store the default as an explicit value.
 """
 
 from __future__ import annotations

@@ -23,6 +23,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.storage.local_volumes import without_pin_labels
 from swarmbus.kit.model.syntax.hostname import format_hosts_entry
+from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 
 RELOADED_SECRET_LABEL = "swarmbus.reloaded-secret"
 """A service label with the IDs of a secret's versions between which its tasks switch without a restart."""
@@ -91,6 +92,8 @@ def normalize_task_spec(task: TaskSpec) -> TaskSpec:
     mounts = without_pin_labels(task.container.mounts)
     hosts = tuple(map(format_hosts_entry, task.container.hosts))
     container = replace(task.container, registry_auth="", health_check=normalized_check, mounts=mounts, hosts=hosts)
+    if DECLARATION_LABEL in container.labels:  # It has a fingerprint of the placement.
+        container = replace(container, labels={k: v for k, v in container.labels.items() if k != DECLARATION_LABEL})
     return replace(task, placement=Placement(), container=container)
 
 

@@ -3,8 +3,7 @@
 Always use ``classify_system_task`` to identify such a service before trusting, updating, or removing it. Don't rely on
 its name or labels, because any operator can set a name.
 
-A template declares its kind (see ``task_declarations.py``), and features supply their kinds through ``ObjectsPart``. A
-template without a valid declaration goes to the legacy readers, which recognize the commands of earlier releases.
+A template declares its kind (see ``task_declarations.py``), and features supply their kinds through ``ObjectsPart``.
 
 Invariant: a kind counts only in a task template that uses the ``process`` driver without confinement, which only an
 admin can create or change (see ``host_access.py``).
@@ -16,14 +15,22 @@ from collections.abc import Container, Mapping
 from functools import cache
 from typing import ClassVar, Final
 
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.objects_part import ObjectsPart, has_temporary_label
+from swarmbus.kit.model.previous_release.undeclared_tasks import recognize_command
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volume_mounts, get_volume_key
-from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES, SERVE_STACK_IMAGES
-from swarmbus.kit.model.task_declarations import RestoreTask, SystemTask, read_declaration
+from swarmbus.kit.model.task_declarations import (
+    DECLARATION_LABEL,
+    RestoreTask,
+    SystemTask,
+    find_required_node,
+    read_declaration,
+    update_declaration,
+)
 from swarmbus.kit.model.workloads.confinement import is_confined
 
 RESTORE_APPLIED_LABEL: Final = "swarmbus.restore-applied"
@@ -51,7 +58,33 @@ class StackImageStore(SystemTask, frozen=True, kw_only=True):
 def classify_system_task(spec: ServiceSpec | TaskSpec) -> SystemTask | None:
     """Return the kind of an internal service or task template, or None if it belongs to a user."""
     task = spec.task if isinstance(spec, ServiceSpec) else spec
-    return None if task.driver != "process" or is_confined(task) else _classify_native_process(task)
+    if task.driver != "process" or is_confined(task):
+        return None
+    kinds = _load_kinds()
+    if declared := read_declaration(task, kinds):
+        return declared
+    name, parameters = recognize_command(task)  # A 0.5.0 leader doesn't declare every template.
+    return kinds[name](**parameters) if name in kinds else None
+
+
+def redeclare_system_task(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
+    """Return a service's next spec with a valid declaration, if the change has outdated the one that it kept.
+
+    Raises InvalidArgument if the declaration would describe other work than the task does.
+    """
+    kind = classify_system_task(old) and read_declaration(old.task, _load_kinds())
+    if not kind or new.task.container.labels.get(DECLARATION_LABEL) != old.task.container.labels[DECLARATION_LABEL]:
+        return new
+    fresh = update_declaration(old, new, kind.with_node(find_required_node(new.task)))
+    # The parameters of a kind repeat its arguments. Without any, only the name of the swarmctl subcommand matters.
+    end = None if kind.__struct_fields__ else 3
+    before, after = (((*x.container.command, *x.container.args)[:end], x.copies) for x in (old.task, new.task))
+    if fresh is not new and before != after:
+        raise InvalidArgument(
+            f"cannot change the command or volume of system service {old.annotations.name}: "
+            "use the command that created it, such as `swarmctl volume backup`"
+        )
+    return fresh
 
 
 def is_system_service(spec: ServiceSpec) -> bool:
@@ -101,34 +134,8 @@ def is_system_volume(volume: LocalVolume, system_volumes: Container[VolumeKey | 
     return key in system_volumes and not (volume.kept and key == _IMAGES_VOLUME)
 
 
-def imitates_system_task(task: TaskSpec) -> bool:
-    """Return whether a confined process has an internal service's declaration or command.
-
-    Older releases would trust the command.
-    """
-    return is_confined(task) and _classify_native_process(task) is not None
-
-
-def _classify_native_process(task: TaskSpec) -> SystemTask | None:
-    if (declared := read_declaration(task, _load_kinds())) is not None:
-        return declared
-    for part in load_parts(ObjectsPart):
-        if part.read_legacy_task is not None and (found := part.read_legacy_task(task)) is not None:
-            return found
-    return _read_legacy_image_store(task)
-
-
 @cache
 def _load_kinds() -> Mapping[str, type[SystemTask]]:
     kinds: list[type[SystemTask]] = [ImageStore, StackImageStore]
     kinds += (kind for part in load_parts(ObjectsPart) for kind in part.system_tasks)
     return {kind.KIND: kind for kind in kinds}
-
-
-def _read_legacy_image_store(task: TaskSpec) -> SystemTask | None:
-    command = (*task.container.command, *task.container.args)
-    if command[: len(SERVE_IMAGES)] == SERVE_IMAGES:
-        return ImageStore()
-    if command[: len(SERVE_STACK_IMAGES)] == SERVE_STACK_IMAGES:
-        return StackImageStore()
-    return None

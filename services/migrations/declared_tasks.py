@@ -1,0 +1,35 @@
+"""Declares the system tasks that only their commands identified.
+
+Only a template that already counts as a system task gets a declaration, so no operator's template gains a privilege.
+The commands are in ``kit/model/previous_release/undeclared_tasks.py``, because nodes under a 0.5.0 leader need them too.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from swarmbus.kit.model.objects import Object, Service, SpecVersion
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.task_declarations import declare_system_task, read_declaration
+from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+
+SpecT = TypeVar("SpecT", ServiceSpec, SpecVersion)
+
+
+def declare_tasks(stored: Object) -> Object:
+    if isinstance(stored, SpecVersion):
+        return _declare(stored)
+    if not isinstance(stored, Service):
+        return stored
+    spec, previous = _declare(stored.spec), stored.previous_spec and _declare(stored.previous_spec)
+    is_current = spec is stored.spec and previous is stored.previous_spec
+    return stored if is_current else replace(stored, spec=spec, previous_spec=previous)
+
+
+def _declare(spec: SpecT) -> SpecT:
+    kind = classify_system_task(spec.task)
+    if kind is None or read_declaration(spec.task, {kind.KIND: type(kind)}):
+        return spec
+    return replace(spec, task=declare_system_task(ServiceSpec(annotations=spec.annotations, task=spec.task), kind).task)
