@@ -9,8 +9,7 @@ from msgspec import DecodeError
 from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection, RetryBudget
-from swarmbus.client.volumes import Volumes
-from swarmbus.kit.errors import FailedPrecondition, Unavailable
+from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.backup import (
     BACKUP,
     RESTORE,
@@ -20,7 +19,6 @@ from swarmbus.kit.messages.backup import (
     StoredObject,
 )
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES, SERVE_STACK_IMAGES
 from swarmbus.kit.state.tables import Table, decode_object
 
@@ -54,14 +52,9 @@ class Backups:
         """Restore the parts that ``read`` returned, and return the number of objects created or changed.
 
         Existing objects are left unchanged, so it is safe to retry after a failure. Raises InvalidArgument for an
-        invalid object, or FailedPrecondition if the leader runs a version that would lose the backup's volume pins.
+        invalid object.
         """
-        written, parts = 0, tuple(parts)
-        needs_pins = any(_needs_pin(each) for part in parts for each in part.objects)
-        if needs_pins and await Volumes(self._connection).is_leader_older():
-            raise FailedPrecondition(
-                "the leader's version would start the backup's services with empty volumes: upgrade the managers"
-            )
+        written = 0
         for part in _with_image_stores_last(parts):
             request = RestoreRequest(objects=part.objects, at=part.at, has_local_volumes=part.has_local_volumes)
             written += (await self._connection.call(RESTORE, request)).written
@@ -93,13 +86,3 @@ def _is_image_store(stored: StoredObject) -> bool:
         if stored.table == Table.SERVICE and isinstance(found := decode_object(Table.SERVICE, stored.object), Service):
             return found.spec.task.container.command[: len(SERVE_IMAGES)] in {SERVE_IMAGES, SERVE_STACK_IMAGES}
     return False
-
-
-def _needs_pin(stored: StoredObject) -> bool:
-    """Return whether an object is a local volume or mounts one. Backups from earlier releases have only the latter."""
-    with suppress(DecodeError):  # The leader reports an invalid object.
-        if stored.table == Table.SERVICE and isinstance(
-            service := decode_object(Table.SERVICE, stored.object), Service
-        ):
-            return any(find_local_volume_mounts(service.spec.task))
-    return stored.table == Table.LOCAL_VOLUME

@@ -10,13 +10,10 @@ from collections.abc import Callable
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.crud import Kind
-from swarmbus.client.nodes import Nodes
-from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
 from swarmbus.kit.messages import control, volumes
 from swarmbus.kit.messages.idempotency import OutcomeReply
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 
 
@@ -108,25 +105,11 @@ class Volumes:
         """
         return await self._connection.call(volumes.PLAN_VOLUME_MOVE, request)
 
-    async def is_leader_older(self) -> bool:
-        """Return whether the leader runs a version that neither plans moves, finishes restores, nor restores pins."""
-        try:
-            await self.plan_move(volumes.VolumeMoveRequest(volume=VolumeKey(engine="", name="")))
-        except (NotFound, Unimplemented) as error:
-            return isinstance(error, Unimplemented)
-        return False
-
     async def remove_local(self, name: str, node: str, *, force: bool = False, unless_pinned: bool = False) -> None:
         """Remove a local volume and its data from a node. The request is rejected while a task uses it.
 
         With ``force``, the cluster also removes its record of a volume that is missing or whose node is down. With
         ``unless_pinned``, the request is rejected if the node has the pinned copy.
         """
-        if unless_pinned and await self.is_leader_older():  # Such a leader rejects the option, so check here.
-            holder = await Nodes(self._connection).get(node)
-            copies = await self.list_local(control.Filters(names=(name,), node_ids=(holder.id,)))
-            if any(each.volume.kept for each in copies):
-                raise FailedPrecondition(f"volume {name} is now pinned to {node}, so that copy has the current data")
-            unless_pinned = False
         request = volumes.RemoveLocalVolumeRequest(name=name, node=node, force=force, unless_pinned=unless_pinned)
         await self._connection.order(volumes.REMOVE_LOCAL_VOLUME, request)

@@ -27,7 +27,7 @@ from swarmbus.features.alerts.records import (
     is_valid_receiver_address,
     redact_address,
 )
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, SwarmError, reject
+from swarmbus.kit.errors import AlreadyExists, NotFound, Problem, SwarmError, reject
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Resource, Secret
 from swarmbus.kit.model.specs import Annotations, SecretSpec
@@ -100,13 +100,7 @@ class Alerts:
 
         Raises NotFound, or FailedPrecondition with the reason if delivery fails.
         """
-        try:
-            return (await self._connection.call(TRY, TryAlertRequest(name=name))).answer
-        except NotFound:
-            alert = await self.get(name)
-            raise FailedPrecondition(
-                f"the leader runs an earlier version, which ignores {alert.format} alerts: upgrade every manager"
-            ) from None
+        return (await self._connection.call(TRY, TryAlertRequest(name=name))).answer
 
     async def remove(self, name: str) -> Resource:
         """Remove an alert and return its resource. Raises NotFound."""

@@ -39,7 +39,6 @@ class DatabaseHandlers:
 
     async def list(self, request: web.Request) -> web.StreamResponse:
         """Return the output of ``db ls --json``, or null if that is unknown, and the caller's operations."""
-        from swarmbus.features.databases.workflows.operations import list_operations  # noqa: PLC0415 - see the module's docstring
         from swarmbus.features.databases.workflows.status import fetch_statuses  # noqa: PLC0415 - see the module's docstring
 
         self._context.require_write_access(request, "databases")
@@ -48,7 +47,7 @@ class DatabaseHandlers:
         try:
             async with asyncio.timeout(STATUS_TIMEOUT_S):
                 # Read these first, so that the databases are never older than an outcome.
-                stored = [each for each in await list_operations(context) if each.kind in _LISTED_KINDS]
+                stored = [each for each in await context.client.operations.list() if each.kind in _LISTED_KINDS]
                 operations = self._commands.list(caller, stored)
                 statuses = await fetch_statuses(context)
         except (TimeoutError, Unavailable, DeadlineExceeded, FailedPrecondition) as error:

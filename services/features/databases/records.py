@@ -101,7 +101,7 @@ class Operation(StrEnum):
 class Unfinished(Value, frozen=True, kw_only=True):
     """Marks the database that an operation creates or promotes, so that other commands don't use its data.
 
-    After a command of 0.4.0 or a cluster restore, it has no stored operation. The same command then starts one from it.
+    After a cluster restore, it has no stored operation. The same command then starts one from it.
     """
 
     operation: Operation

@@ -15,11 +15,6 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume
 SAVE: Final = ("swarmctl", "volume", "save")
 FILL: Final = ("swarmctl", "volume", "fill")
 STORE: Final = ("swarmctl", "volume", "store")
-STORE_LABEL: Final = "swarmbus.backups"
-"""The label that records a backup store's node ID and directory.
-
-Only older clients read it, because a label doesn't prove that a service is a backup store.
-"""
 RESTORE_TEST_JOB_LABEL: Final = "swarmbus.restore-test"
 """The label that marks a restore test's service and network. Its value is the ID of the test's restore job.
 
@@ -48,11 +43,7 @@ BACKUP_SERVER_USER: Final = "swarm"
 CONSISTENT_SUFFIX: Final = ".consistent"
 """The end of the name under which a ``before`` hook writes a consistent copy of a database."""
 CHECK_DATABASES: Final = "--check-databases"
-"""The flag of ``swarmctl volume fill`` with the contents of a database's backup: ``HAS_FILES`` or ``HAS_DUMP``.
-
-Releases that would restore a database's live files without a warning reject the flag.
-"""
-HAS_FILES: Final = "files"
+"""The flag of ``swarmctl volume fill`` that says with ``HAS_DUMP`` that the backup's hook writes a dump."""
 HAS_DUMP: Final = "dump"
 DUMP_COMMAND: Final = re.compile(r"\b(pg_dump|pg_dumpall|mysqldump|mariadb-dump|mongodump)\b")
 """Matches a hook that writes a dump."""
@@ -76,7 +67,7 @@ KEEP_CURRENT: Final = "SWARMBUS_BACKUP_KEEP_CURRENT"
 RESTORED_PATHS: Final = "SWARMBUS_RESTORE_PATHS"
 """The environment variable that limits a restore to glob patterns, one on each line, relative to the volume's root.
 
-Earlier releases restore the whole snapshot.
+If it is empty, the whole snapshot is restored.
 """
 JOB_TAG_PREFIX: Final = "swarmbus-job-"
 SERIES_TAG_PREFIX: Final = "swarmbus-database-volume="

@@ -13,7 +13,6 @@ from swarmbus.features.volume_backups.records import (
     OVERRIDES_LABEL,
     RESTORE_TEST_JOB_LABEL,
     RESTORE_TEST_LABEL,
-    STORE_LABEL,
 )
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore, is_same_repository
 from swarmbus.kit.model.objects import Service
@@ -33,8 +32,6 @@ class _StoreRules(SystemTaskRules):
 
 
 PART: Final = RulesPart(
-    reserved_labels=dict.fromkeys(
-        (RESTORE_TEST_LABEL, RESTORE_TEST_JOB_LABEL, STORE_LABEL, OVERRIDES_LABEL), ADMINS_ONLY
-    ),
+    reserved_labels=dict.fromkeys((RESTORE_TEST_LABEL, RESTORE_TEST_JOB_LABEL, OVERRIDES_LABEL), ADMINS_ONLY),
     system_tasks={Backup: _JobRules(), BackupStore: _StoreRules()},
 )

@@ -36,7 +36,6 @@ def check_seed_leads_alone_until_clone_is_complete(members: DatabaseMembers) -> 
     first.launch()
     members.wait_for(first.is_healthy, "the seed")
     members.wait_for(has_second_role, "the second role")
-    assert first.query("show synchronous_standby_names"), "the note is that of 0.4.0, whose clone can't catch up"
     first.stop()
     members.state.remove_task("cloning")
     members.state.reply = replace(members.state.reply, record="", holder_slot=0)

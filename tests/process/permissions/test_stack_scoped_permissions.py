@@ -771,10 +771,10 @@ def test_reserved_names_and_labels_are_denied_through_docker_api_and_dashboard(c
     try:
         for method, path, body, reason in (
             ("DELETE", f"/secrets/{key.id}", None, secret),
-            ("POST", "/services/create", service({"swarmbus.backups": "n1:/b"}, [], []), label),
+            ("POST", "/services/create", service({"swarmbus.drilled": "x"}, [], []), label),
             ("POST", "/services/create", service({}, [mounted], []), secret),
             ("POST", "/services/create", service({}, [], [{"Target": "proxy", "Aliases": ["blog_db"]}]), name),
-            ("POST", "/ui/stack/deploy", stack("deploy: {labels: {swarmbus.backups: x}}"), label),
+            ("POST", "/ui/stack/deploy", stack("deploy: {labels: {swarmbus.drilled: x}}"), label),
             ("POST", "/ui/stack/deploy", stack("secrets: [mail]"), secret),
             ("POST", "/ui/stack/deploy", stack("networks: {proxy: {aliases: [blog_db]}}"), name),
         ):

@@ -33,7 +33,6 @@ from swarmbus.kit.messages.host_usage import DiskUsage, HostUsage, NodeUsage
 from swarmbus.kit.messages.task_reports import StatusResult
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.workloads.task_reports import StatusReport
 from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.context import CallbackReporter, Context
@@ -126,12 +125,6 @@ def test_archiver_stays_when_its_node_returns_during_move() -> None:
     cluster = lose_archive()
     cluster.return_node(cluster.archive_node)
     assert (cluster.move().error, cluster.archive, cluster.list_due(DAY_S)) == (None, REQUEST.volume, [])
-
-
-def test_archiver_stays_while_manager_has_earlier_release() -> None:
-    cluster = lose_archive()
-    cluster.add_node("old", role=Role.MANAGER)
-    assert not cluster.list_due(DAY_S)
 
 
 @pytest.mark.parametrize("change", [{"subpath": "part"}, {"read_only": True}, {"source": "shop_other"}])

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
+from swarmbus.client.operations import Operations
 from swarmbus.dispatcher.core.local_volumes.affinity import build_former_node
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_absent_hosts, record_rejoined_hosts
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
@@ -298,7 +299,7 @@ def test_promotion_ends_when_new_server_cannot_start(monkeypatch: pytest.MonkeyP
 def test_command_is_rejected_during_operation(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     scope = OperationScope(title="upgrade of database prod", subjects=("prod",))
     active = StoredOperation(id=ResourceId("a1"), kind=upgrade.UPGRADE.name, scope=scope)
-    monkeypatch.setattr(operations, "list_operations", AsyncMock(return_value=(active,)))
+    monkeypatch.setattr(Operations, "list", AsyncMock(return_value=(active,)))
     with pytest.raises(FailedPrecondition, match=r"upgrade of database prod is in progress\n.*operation wait a1"):
         Cluster().run(CASES[case].command)
 

@@ -16,7 +16,7 @@ from swarmbus.features.databases.workflows import lifecycle, promote, removal, r
 from swarmbus.features.databases.workflows.restore import RestoreRequest
 from swarmbus.features.databases.workflows.restore_sources import RestoreSource
 from swarmbus.gateway.core.authorization.stack_scope import _strip_node_details
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, PermissionDenied
+from swarmbus.kit.errors import AlreadyExists, PermissionDenied
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Network, Secret, Service
@@ -84,16 +84,6 @@ class Cluster(MemorySwarm):
                 await bus.close()
 
         return run_async(run())
-
-
-def test_creation_is_rejected_while_manager_runs_earlier_release() -> None:
-    cluster = Cluster()
-    cluster.add_node("old-worker")
-    cluster.run(lambda context: lifecycle.new_database(context, "prod"))
-    cluster.add_manager("old-manager")
-    with pytest.raises(FailedPrecondition, match="every manager") as raised:
-        cluster.run(lambda context: lifecycle.new_database(context, "prod"))
-    assert "old-manager" in raised.value.__notes__[0]
 
 
 def test_user_of_one_stack_sees_that_manager_supports_databases() -> None:

@@ -12,16 +12,14 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.features.databases.core import attaching, definitions
-from swarmbus.features.databases.core.placement import list_outdated_nodes
 from swarmbus.features.databases.core.rotation import get_password_id
 from swarmbus.features.databases.programs.server.configuration import TaskConfiguration
 from swarmbus.features.databases.records import Access, Configuration, Role
 from swarmbus.features.databases.task_contract import ConfigurationChange, ImportedTable, ImportResult
-from swarmbus.features.databases.workflows import lifecycle, management, rotation, transfer
+from swarmbus.features.databases.workflows import lifecycle, rotation, transfer
 from swarmbus.features.databases.workflows.changes import CHANGE, Change
 from swarmbus.features.databases.workflows.configuration import reconfigure
 from swarmbus.features.databases.workflows.rotation import ROTATION, RotationArguments
-from swarmbus.gateway.core.authorization.stack_scope import _strip_node_details
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CreateServiceRequest
 from swarmbus.kit.model.attachments import Attachment
@@ -29,8 +27,6 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
-from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.context import Context
 from swarmbus.operations.stored.kinds import Journal
 from tests.shell.databases import test_database_conversions as conversions
@@ -155,27 +151,8 @@ def test_server_is_not_configured_for_other_data_or_locale(change: dict) -> None
     cluster.operate(switch)
 
 
-def report_all_capabilities(cluster: Cluster) -> None:
-    for node in list(cluster.state.nodes.values()):
-        engine = replace(node.description.engine, plugins=tuple(NodeCapability))
-        cluster.write(build_update_op(replace(node, description=replace(node.description, engine=engine))))
-
-
-@pytest.mark.parametrize("change", [{"locale": "sv"}, {"settings": {"max_connections": "30"}}])
-def test_configuration_is_rejected_until_node_is_upgraded(change: dict) -> None:
-    cluster, new = Cluster(), replace(DATABASE, **change)
-    with pytest.raises(FailedPrecondition, match="later version of swarmbus on n1"):
-        cluster.operate(lambda context: management.check_settings(context, new, None))
-    cluster.operate(lambda context: management.check_settings(context, new, new))
-    report_all_capabilities(cluster)
-    assert not list_outdated_nodes([_strip_node_details(cluster.state.nodes["n1"])]), "an operator sees it too"
-    cluster.operate(lambda context: management.check_settings(context, new, None))
-
-
 @pytest.mark.parametrize(("locale", "stored"), [("en-US-u-ka-shifted", "en-US-u-ka-shifted"), ("{{x}}", "")])
-def test_import_stores_valid_locale_and_rejects_outdated_node(
-    monkeypatch: pytest.MonkeyPatch, locale: str, stored: str
-) -> None:
+def test_import_stores_valid_locale(monkeypatch: pytest.MonkeyPatch, locale: str, stored: str) -> None:
     async def read_dump():
         yield b"dump"
 
@@ -186,9 +163,6 @@ def test_import_stores_valid_locale_and_rejects_outdated_node(
     monkeypatch.setattr(transfer, "_run_importer", AsyncMock(return_value=result))
     cluster = Cluster()
     server = cluster.list_running()[1].id
-    with pytest.raises(FailedPrecondition, match="bypass row security"):
-        cluster.operate(run)
-    report_all_capabilities(cluster)
     cluster.operate(run)
     assert (definitions.read_database(cluster.server).locale, cluster.list_running()[1].id) == (stored, server)
 

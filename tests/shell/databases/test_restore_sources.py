@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.databases import uploads
-from swarmbus.features.databases.core import definitions, history, placement
+from swarmbus.features.databases.core import definitions, history
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, BaseBackup, History, Manifest
 from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, format_periods_tag, parse_copy_tags
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup, Term
@@ -30,7 +30,6 @@ from swarmbus.features.databases.workflows.restore_sources import RestoreSource,
 from swarmbus.features.volume_backups.records import EXTRA_TAGS
 from swarmbus.features.volume_backups.workflows.jobs import BackupRepository
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from tests.support.running import run_async
 from tests.unit.databases.test_database_safeguards import Cluster
 
@@ -192,38 +191,10 @@ def test_failed_remote_restore_suggests_whole_copy_and_later_copy(monkeypatch: p
     assert [(each.snapshot_id, each.patterns) for each in downloads] == [("0", ()), ("2", ())]
 
 
-@pytest.fixture
-def mixed_cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncMock:
-    """Return the context of a cluster with the nodes ``old`` and ``new``."""
+def test_move_downloads_copy_to_able_node_once_resolved_branch_has_expired(monkeypatch: pytest.MonkeyPatch) -> None:
     context = AsyncMock(output=Mock())
-    context.list_nodes.return_value = nodes = [Mock(id="old"), Mock(id="new")]
-    nodes[0].name = "old"
-    current = (nodes[1], NodeCapability.STORED_OPERATIONS)
-    monkeypatch.setattr(placement, "has_capability", lambda *pair: pair == current)
-    monkeypatch.setattr(restore_sources, "can_run_database", Mock(return_value=True))
-    monkeypatch.setattr(restore_sources, "fetch_architectures", AsyncMock())
+    context.list_nodes.return_value = [Mock(id="unable"), Mock(id="able")]
     monkeypatch.setattr(remote_backup, "download_copy", AsyncMock())
-    return context
-
-
-def test_compressed_copy_is_not_restored_on_earlier_release(
-    monkeypatch: pytest.MonkeyPatch, mixed_cluster: AsyncMock
-) -> None:
-    def fetch(archive_format: int) -> list[str]:
-        store_copies(monkeypatch, replace(FULL, format=archive_format))
-        run_async(restore_sources.fetch_source(mixed_cluster, resolve(SHOP, at=250.0), SHOP, "download"))
-        return remote_backup.download_copy.call_args.args[-1]
-
-    assert fetch(3) == ["node.id!=old"]
-    mixed_cluster.list_nodes.return_value.pop()
-    assert fetch(1) == []
-    with pytest.raises(FailedPrecondition, match="later version on old"):
-        fetch(3)
-
-
-def test_move_downloads_copy_to_current_release_once_resolved_branch_has_expired(
-    monkeypatch: pytest.MonkeyPatch, mixed_cluster: AsyncMock
-) -> None:
     job = Mock(job_status=None)
     job.spec.task.copies.name = TAGS.volume
     monkeypatch.setattr(remote_backup, "_find_job", AsyncMock(return_value=job))
@@ -234,10 +205,10 @@ def test_move_downloads_copy_to_current_release_once_resolved_branch_has_expired
         rival = RemoteCopy(snapshot_id="0", at=100, tags=TAGS, is_superseded=is_superseded)
         newest = RemoteCopy(snapshot_id="1", at=900, tags=replace(TAGS, periods=periods), branch="b", branched_at=200)
         monkeypatch.setattr(remote_backup, "list_remote_copies", AsyncMock(return_value=[rival, newest]))
-        return run_async(remote_backup.download_archive(mixed_cluster, SHOP, "download", ("old", "new")))
+        return run_async(remote_backup.download_archive(context, SHOP, "download", ("able",)))
 
     assert download("300-900", is_superseded=True)
-    assert remote_backup.download_copy.call_args.args[-1] == ["node.id!=old"]
+    assert remote_backup.download_copy.call_args.args[-1] == ["node.id!=unable"]
     for doubtful in (("150-900", True), ("300-900", False)):
         with pytest.raises(FailedPrecondition, match="several branches"):
             download(*doubtful)

@@ -207,7 +207,7 @@ def test_operator_can_scale_but_not_modify_service_that_uses_system_secret() -> 
 
 
 def test_operator_cannot_roll_back_to_spec_that_requires_admin() -> None:
-    for old in (service("app", using("backup-key")), service("app", using(), {"swarmbus.backups": "n1:/srv"})):
+    for old in (service("app", using("backup-key")), service("app", using(), {"swarmbus.drilled": "passed"})):
         assert denial(update("app", rollback=True), service("app", using(), previous_spec=old.spec))
 
 
@@ -253,7 +253,6 @@ def test_operator_cannot_remove_ingress_network() -> None:
 @pytest.mark.parametrize(
     "label",
     [
-        "swarmbus.backups",
         "swarmbus.backup-overrides",
         "swarmbus.drilled",
         "swarmbus.restore-test",

@@ -24,11 +24,9 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.objects import Object, Secret
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, SecretSpec
-from swarmbus.kit.model.states import Role
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.components.user_requests import Manager, build_account, build_state, list_objects
 from tests.support.running import run_async
-from tests.support.simulated.convergence import a_node
 from tests.unit.recovery.test_enabled_backups import KIT, Cluster
 
 ADMIN = User(name="ada", role=UserRole.ADMIN, public_key=b"a" * 32, ends_at=4e9)
@@ -140,9 +138,7 @@ def test_backups_start_again_only_if_destination_is_emptied(
     assert [each.is_copying for each in run_async(fetch_report(session)).items] == [is_emptied] * 3
 
 
-def test_old_manager_and_rehearsal_are_rejected(tmp_path: Path) -> None:
-    with pytest.raises(FailedPrecondition, match="manager old runs an earlier version"):
-        Session(tmp_path, a_node("old", role=Role.MANAGER)).enable()
+def test_rehearsal_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(FailedPrecondition, match="rehearsal"):
         Session(tmp_path, *list_objects(Cluster(Mode.REHEARSAL).state)).enable()
 

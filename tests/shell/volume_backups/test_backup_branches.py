@@ -9,8 +9,10 @@ import shutil
 import time
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
+from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, build_snapshot_selector
 from swarmbus.features.volume_backups.programs import restoring, uploading
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import KEEP_CURRENT, RESTORED_PATHS
@@ -28,7 +30,9 @@ job = test_backup_job.job
 def restore(job: Job, monkeypatch: pytest.MonkeyPatch, at: str = "") -> None:
     shutil.rmtree(job.volume, ignore_errors=True)
     monkeypatch.setenv(VOLUME_PATH_VARIABLE, str(job.volume))
-    restoring.run_restore_task(job.repository(), at, time.time(), verify=True, read_all=False, has_dump=False)
+    selection = build_snapshot_selector(at or None, "data", (), time.time())
+    monkeypatch.setenv(SELECTION, msgspec.json.encode(selection).decode())
+    restoring.run_restore_task(job.repository(), time.time(), verify=True, read_all=False, has_dump=False)
 
 
 def test_rolled_back_volume_starts_branch_and_restore_resolves_it(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:

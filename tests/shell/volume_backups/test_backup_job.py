@@ -18,6 +18,7 @@ import msgspec
 import pytest
 
 from swarmbus.features.volume_backups.core.branches import Lineage
+from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION
 from swarmbus.features.volume_backups.programs import restic, uploading
 from swarmbus.features.volume_backups.programs.restic_rest_server import RepositoryServer
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, FILL, KEY, RETENTION_TAG
@@ -241,6 +242,7 @@ def test_corrupt_repository_fails_every_backup_until_full_check_passes(
     monkeypatch.setenv(CACHE, str(job.base_dir / "cache-n4"))
     monkeypatch.setenv(VOLUME_PATH_VARIABLE, str(job.base_dir / "tested"))
     monkeypatch.setenv(TESTED_VOLUME, "data")
+    monkeypatch.setenv(SELECTION, "{}")
     fill = (Path(sys.executable).with_name("swarmctl"), *FILL[1:], "data", "n2:/backups", str(job.store.server_port))
     restore_test = subprocess.run(fill, capture_output=True, text=True, check=False)
     assert (restore_test.returncode, "the backup repository is damaged" in restore_test.stderr) == (1, True)

@@ -24,6 +24,7 @@ from swarmbus.features.databases.core.archive_progress import PROGRESS_FILE, Arc
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
+from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION
 from swarmbus.features.volume_backups.programs import restic, restoring, uploading
 from swarmbus.features.volume_backups.programs.change_detection import fingerprint_tree, settle_timestamps
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
@@ -170,7 +171,8 @@ def test_reads_write_nothing_and_ignore_exclusive_lock(job: Job, monkeypatch: py
     assert restoring.read_snapshot_file(repository, saved.id, "table") == "rows"
     shutil.rmtree(job.volume)
     monkeypatch.setenv(VOLUME_PATH_VARIABLE, str(job.volume))
-    restoring.run_restore_task(repository, "", time.time(), verify=True, read_all=True, has_dump=False)
+    monkeypatch.setenv(SELECTION, "{}")
+    restoring.run_restore_task(repository, time.time(), verify=True, read_all=True, has_dump=False)
     assert (job.volume / "table").read_text() == "rows"
     assert methods == {"GET", "HEAD"}
     repository.probe()

@@ -18,7 +18,7 @@ from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSel
 from swarmbus.features.volume_backups.programs import uploading
 from swarmbus.features.volume_backups.programs.restoring import restore_snapshot
 from swarmbus.features.volume_backups.records import PREFERS_DUMP
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, TESTED_VOLUME
+from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.storage.backup_messages import parse_dump_path, reports_inconsistency
 from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, MESSAGE_FILE, UNUSED_FILE
@@ -132,7 +132,7 @@ def test_snapshot_of_earlier_release_with_dump_is_restored_only_on_request(
 ) -> None:
     write_files(job.volume, POSTGRESQL | {"dump": DUMP})
     job.run_restic("backup", "--host", "data", "data")
-    monkeypatch.setenv(REPLACED_NODE, "n1")  # as an older client does
+    monkeypatch.setenv(PREFERS_DUMP, "yes")
     with pytest.raises(FailedPrecondition, match="not consistent"):
         restore(job)
     assert (parse_dump_path(job.message()), os.listdir(job.volume.parent)) == ("dump", ["data"])

@@ -24,7 +24,6 @@ from swarmbus.kit.model.objects import EngineDescription, JobStatus, LocalVolume
 from swarmbus.kit.model.specs import Mount, NetworkSpec, Platform
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.shell.volumes.test_swarmctl_volumes import Text, add, run_cli
@@ -45,7 +44,7 @@ class Cluster:
         self.copy_networks: list[NetworkSpec] = []
         self.during_restore: Callable[[], object] = lambda: None
         self.server.run = self._run
-        self.set_plugins(NodeCapability.RESTORE_TESTS)
+        self.set_plugins()
 
     def set_plugins(self, *plugins: str) -> None:
         def update(server: ControlServer) -> None:
@@ -207,14 +206,6 @@ def test_restore_test_rejects_bind_mount_of_live_data(cluster: Cluster, source: 
     cluster.prepare(device, f"--mount=type=bind,source={source},target=/db", driver="docker")
     assert "bind-mounts its live data" in cluster.run_restore_test()
     assert (cluster.copy, cluster.result) == (None, "")
-
-
-@pytest.mark.parametrize(("driver", "is_started"), [("process", False), ("docker", True)])
-def test_restore_test_on_older_node_starts_only_container(cluster: Cluster, driver: str, is_started: bool) -> None:
-    cluster.set_plugins()
-    cluster.prepare(MOUNT, driver=driver)
-    assert ("upgrade the node" not in cluster.run_restore_test()) is is_started
-    assert bool(cluster.copy) is bool(cluster.result) is is_started
 
 
 @pytest.mark.parametrize(

@@ -18,12 +18,9 @@ from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs
 from swarmbus.features.volume_backups.core.snapshot_selection import SET_ASIDE
 from swarmbus.features.volume_backups.records import KEEP_CURRENT, PREFERS_DUMP, SAVE
-from swarmbus.features.volume_backups.spec.destinations import NodeDestination
 from swarmbus.features.volume_backups.system_tasks import Restore
 from swarmbus.features.volume_backups.workflows import restore
 from swarmbus.features.volume_backups.workflows.jobs import (
-    STORE_LABEL,
-    find_backup_store,
     list_backup_jobs,
     spares_other_snapshots,
 )
@@ -223,14 +220,6 @@ def test_restore_for_service_prefers_dump_and_renames_no_unreported_volume(
 def test_backup_job_name_gets_numeric_suffix_when_default_name_is_taken(served: ServedSocket) -> None:
     [(service, backup)] = list_backup_jobs(served.server.state.services.values())
     assert (service.name, backup.repository) == ("backup-data-2", "data")
-
-
-def test_user_service_cannot_pose_as_backup_store_by_using_its_label(served: ServedSocket, capsys: Text) -> None:
-    node = served.server.state.nodes[nodes(served)["alpha"]]
-    label = f"{STORE_LABEL}={node.id}:/srv/backup"
-    run_cli(capsys, "service", "create", "-d", "--name", "imitation", "--label", label, "busybox")
-    services = served.server.state.services.values()
-    assert find_backup_store(services, node, NodeDestination(node="alpha", path="/srv/backup")) is None
 
 
 def test_backups_stored_on_removed_node_are_neither_listed_nor_restored(served: ServedSocket, capsys: Text) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import nullcontext
 from itertools import count
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -21,10 +20,9 @@ from swarmbus import (
     move_volume,
     restore_volume,
 )
-from swarmbus.client.volumes import Volumes
 from swarmbus.features.swarm_migration.workflows.clusters import _fetch_volume_placement_state
 from swarmbus.features.volume_backups.workflows.settings import format_settings, get_job_settings
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
+from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.transaction import OPS_MAX, build_update_op
@@ -94,19 +92,6 @@ def test_calling_blocking_client_from_its_own_callback_raises_instead_of_deadloc
     with pytest.raises(RuntimeError, match="create another client"):
         move_volume(client, "data", "beta", progress=lambda _: client.nodes.list())
     assert not client.services.list()
-
-
-@pytest.mark.parametrize("is_pinned", [False, True])
-def test_client_checks_pin_before_removal_when_leader_is_older(is_pinned) -> None:
-    class OlderLeaderVolumes(Volumes):
-        is_leader_older = AsyncMock(return_value=True)
-        list_local = AsyncMock(return_value=[Mock(volume=Mock(kept=is_pinned))])
-
-    connection = AsyncMock()
-    removal = OlderLeaderVolumes(connection).remove_local("data", "alpha", unless_pinned=True)
-    with pytest.raises(FailedPrecondition, match="now pinned") if is_pinned else nullcontext():
-        asyncio.run(removal)
-    assert [each.args[1].unless_pinned for each in connection.order.await_args_list] == ([] if is_pinned else [False])
 
 
 def test_wait_for_replacements_has_its_own_timeout() -> None:

@@ -18,12 +18,11 @@ from swarmbus.features.volume_backups.workflows.jobs import BackupRepository, bu
 from swarmbus.features.volume_backups.workflows.restore import BackupSelection, finish_restore, start_restore
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CallerInfo, Filters
-from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.objects import LocalVolume, SavedVolume, Service, Task, TaskStatus
+from swarmbus.kit.model.objects import SavedVolume, Service, Task, TaskStatus
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey, build_local_volume_id
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.operations.context import Context
 from swarmbus.operations.images import push
 
@@ -57,17 +56,15 @@ def test_volume_restore_removes_earlier_restore_job_of_same_volume_and_no_other_
     assert job.name == "restore-data-3"
 
 
-def test_restored_volume_is_removed_when_older_node_restores_wrong_snapshot() -> None:
+def test_restore_fails_when_job_reports_other_snapshot() -> None:
     context, node = context_with(), NodeId("n1")
     job = service(build_restore_job_spec("restore-data", DATA, REQUEST.source, (), (), {}))
     status = TaskStatus(state=TaskState.COMPLETE, saved=(SavedVolume(id="0123abcd", at=5.0),))
     task = Task(id=TaskId("t"), service_id=job.id, spec_version=1, node_id=node, status=status, job_iteration=0)
-    volume = LocalVolume(id=build_local_volume_id(node, DATA), node_id=node, held=HeldVolume(name="data", made_at=1.0))
     context.client.services.tasks.return_value = (task,)
-    context.client.volumes.list_local.return_value = (LocalVolumeEntry(volume=volume),)
-    with pytest.raises(FailedPrecondition, match="cannot restore snapshot deadbeef"):
+    with pytest.raises(FailedPrecondition, match="did not restore snapshot deadbeef"):
         asyncio.run(finish_restore(context, DATA, REQUEST, job))
-    context.client.volumes.remove_local.assert_awaited_once_with("node/data", node)
+    context.client.volumes.remove_local.assert_not_awaited()
 
 
 @pytest.mark.parametrize("has_store", [False, True])

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import random
-from datetime import UTC, datetime
+from datetime import datetime
 
 import pytest
 
@@ -129,23 +128,3 @@ def test_selecting_latest_snapshot_includes_one_that_cluster_has_not_listed_yet(
     assert not build_snapshot_selector(LISTED[1].id, "data", LISTED[:2], NOW).matches_snapshot(
         LISTED[3].id, LISTED[3].at
     )
-
-
-def test_wrong_snapshot_restored_by_older_release_is_detected() -> None:
-    def older_node(arguments: tuple[str, ...]) -> SavedVolume | None:
-        """Choose as an older release does: by ID prefix, or else by comparing the value with each time as text."""
-        value = arguments[1]
-        found = [each for each in LISTED if each.id.startswith(value)] or [
-            each for each in LISTED if datetime.fromtimestamp(each.at, UTC).isoformat() <= f"{value}~"
-        ]
-        return found[-1] if found else None
-
-    rng = random.Random(0)
-    for _ in range(200):
-        until = round(rng.choice(LISTED).at + rng.choice((0, 1, 86400)) * rng.uniform(-1, 1), 2)
-        expected = next((each for each in reversed(LISTED) if each.at <= until), None)
-        assert older_node(build_snapshot_selector(f"{until:.2f}", "data", (), NOW).arguments) == expected, until
-    unknown = build_snapshot_selector("deadbeef", "data", (), NOW)
-    wrong = older_node(unknown.arguments)
-    assert wrong is not None
-    assert not unknown.matches_snapshot(wrong.id, wrong.at)

@@ -150,22 +150,16 @@ def test_clone_of_seed_never_leads_alone() -> None:
     assert records.choose_electorate(MemberRecord(), B, is_seed=True).quorum == 1
 
 
-CLONE, OLDER_CLONE = MemberNote(has_data=True, can_follow_seed=True), MemberNote(has_data=True)
-
-
 @pytest.mark.parametrize(
     ("state", "step"),
     [
-        (SeedState(commits_alone=True, notes=(CLONE,)), SeedStep.WAIT),
+        (SeedState(commits_alone=True), SeedStep.WAIT),
         (SeedState(commits_alone=True, flushed_lsn=1 << 30, standby_lsn=9), SeedStep.WAIT),
         (SeedState(commits_alone=True, flushed_lsn=10, standby_lsn=9), SeedStep.REQUIRE_STANDBY),
-        (SeedState(commits_alone=True, notes=(MemberNote(),)), SeedStep.REQUIRE_STANDBY),
         (SeedState(commits_alone=False, standby_lsn=9), SeedStep.WAIT),
         (SeedState(commits_alone=False, requires_standby=True, standby_lsn=9), SeedStep.MEASURE),
-        (SeedState(commits_alone=False, alone_until_lsn=10, standby_lsn=9, notes=(CLONE,)), SeedStep.WAIT),
+        (SeedState(commits_alone=False, alone_until_lsn=10, standby_lsn=9), SeedStep.WAIT),
         (SeedState(commits_alone=False, alone_until_lsn=10, standby_lsn=10), SeedStep.ADMIT_VOTERS),
-        (SeedState(commits_alone=False, alone_until_lsn=10, notes=(MemberNote(),)), SeedStep.WAIT),
-        (SeedState(commits_alone=False, alone_until_lsn=10, notes=(OLDER_CLONE,)), SeedStep.ADMIT_VOTERS),
     ],
 )
 def test_seed_admits_voters_only_when_standby_has_every_commit(state: SeedState, step: SeedStep) -> None:

@@ -139,13 +139,13 @@ def test_member_definition_is_rejected_when_it_differs_from_spec(changes: dict[s
         definitions.parse_database(replace(spec, annotations=replace(spec.annotations, labels=labels)))
 
 
-def build_node(name: str, role: Role = Role.MANAGER, plugins: tuple[str, ...] = (NodeCapability.LEASES,)) -> Node:
+def build_node(name: str, role: Role = Role.MANAGER) -> Node:
     node = a_node(name)
     description = replace(
         node.description,
         drivers=("process",),
         platform=replace(node.description.platform, architecture="x86_64"),
-        engine=replace(node.description.engine, plugins=(NodeCapability.RUNTIMES, *plugins)),
+        engine=replace(node.description.engine, plugins=(NodeCapability.RUNTIMES,)),
     )
     return replace(node, id=NodeId(name), role=role, description=description)
 
@@ -158,7 +158,6 @@ N1, N2, N3 = map(build_node, ("n1", "n2", "n3"))
     [
         ([N1], (), "add 2 more with `swarmctl node add --role manager USER@HOST`"),
         ([N1, N2, build_node("w", Role.WORKER)], (), "run `swarmctl node promote w`"),
-        ([N1, N2, N3, build_node("old", Role.WORKER, ())], (), "`swarmctl node upgrade`"),
         ([N1, N2, replace(N3, spec=replace(N3.spec, availability=Availability.DRAIN))], (), "check n3"),
         ([N1, N2, N3], ("node.id==n1",), "no --node"),
     ],

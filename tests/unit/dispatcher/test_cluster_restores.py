@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
-from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.ca.core.rotation import find_nodes_pending_rotation
-from swarmbus.client.backups import Backups
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.nodes import update_node
 from swarmbus.dispatcher.core.control_loops import apply_volume_report
@@ -20,7 +17,7 @@ from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.dispatcher.core.local_volumes.requests import abandon_volume
 from swarmbus.features.volume_backups.core.status import find_backup_problems, latest_backup_time
 from swarmbus.features.volume_backups.records import SAVE, STORE
-from swarmbus.kit.errors import FailedPrecondition, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.control import UpdateNodeRequest
 from swarmbus.kit.messages.session import ReportVolumes
@@ -458,14 +455,6 @@ def test_restore_does_not_resume_volume_move():
     fresh = restored(old)
     assert {service.name for service in fresh.state.services.values()} == {"db"}
     assert {fresh.join_last(old, source)} == fresh.nodes_of()
-
-
-@pytest.mark.parametrize("is_old", [False, True])
-def test_client_does_not_restore_volumes_through_leader_of_earlier_release(is_old):
-    connection = AsyncMock(**{"call.side_effect": Unimplemented("unknown method")})
-    with pytest.raises(FailedPrecondition, match="upgrade the managers"):
-        asyncio.run(Backups(connection).restore(back_up(a_database()[0], is_old=is_old)))
-    assert connection.call.await_count == 1
 
 
 def test_service_that_started_empty_before_its_host_joined_is_reported():

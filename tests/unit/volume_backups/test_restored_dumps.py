@@ -12,7 +12,6 @@ import pytest
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.build import service_spec
 from swarmbus.features.volume_backups.programs import restic, restoring
-from swarmbus.features.volume_backups.records import HAS_FILES
 from swarmbus.features.volume_backups.workflows import jobs, restore, restore_tests
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
@@ -112,19 +111,16 @@ def test_load_steps_request_empty_volume_if_another_node_has_copy(monkeypatch: p
 def test_restore_job_learns_of_dump_from_flag(monkeypatch: pytest.MonkeyPatch, contents: str) -> None:
     monkeypatch.setattr(restic, "ResticRepository", Mock())
     monkeypatch.setattr(restoring, "run_restore_task", run := Mock())
-    assert main(["volume", "fill", f"--check-databases={contents}", "data", "/backups"]) == 0
+    assert main(["volume", "fill", "--at", "0123abcd", f"--check-databases={contents}", "data", "/backups"]) == 0
     assert run.call_args.kwargs["has_dump"] == (contents == "dump")
 
 
-@pytest.mark.parametrize(("exit_code", "text"), [(2, "upgrade the node"), (1, "the job failed")])
-def test_restore_test_does_not_blame_backup_for_old_node(
-    monkeypatch: pytest.MonkeyPatch, exit_code: int, text: str
-) -> None:
-    context = build_failing_context(monkeypatch, "", exit_code)
+def test_restore_test_blames_backup_for_failed_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    context = build_failing_context(monkeypatch, "", 1)
     test = restore_tests._RestoreTest(context, DATA, service(service_spec("job", command=("true",))))
-    with pytest.raises(FailedPrecondition, match=text):
-        asyncio.run(test.restore_backup(REQUEST._replace(contents=HAS_FILES)))
-    assert test.has_backup_failed == (exit_code == 1)
+    with pytest.raises(FailedPrecondition, match="the job failed"):
+        asyncio.run(test.restore_backup(REQUEST))
+    assert test.has_backup_failed
 
 
 @pytest.mark.parametrize(("env", "user"), [({}, "postgres"), ({"POSTGRES_USER": "a"}, "a"), ({"PGUSER": "b"}, "b")])

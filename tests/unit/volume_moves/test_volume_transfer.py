@@ -533,20 +533,20 @@ def test_move_handles_paths_longer_than_path_max_up_to_depth_limit(depth: int, r
                 send_pass(scratch / "directory", receiver, is_last=False)
 
 
-# -- other releases
+# -- other protocol versions
 
 
 @pytest.mark.parametrize("is_last", [False, True])
-def test_receiver_rejects_sender_of_older_release(target: VolumeReceiver, is_last: bool) -> None:
+def test_receiver_rejects_sender_with_other_protocol(target: VolumeReceiver, is_last: bool) -> None:
     connection = Connection(target)
     handshake(connection, is_last=is_last, version=1)
     frame = receive_frame(connection.stream)
     connection.close()
     assert isinstance(frame, Refused)
-    assert "the source node runs an older version" in frame.reason
+    assert "the source node has move protocol 1" in frame.reason
 
 
-def test_sender_rejects_receiver_of_older_release(source: Path) -> None:
+def test_sender_rejects_receiver_with_other_protocol(source: Path) -> None:
     near, far = socket.socketpair()
     with near, far, near.makefile("rwb") as stream, far.makefile("rwb") as peer:
 
@@ -560,7 +560,7 @@ def test_sender_rejects_receiver_of_older_release(source: Path) -> None:
 
         thread = threading.Thread(target=respond)
         thread.start()
-        with pytest.raises(FailedPrecondition, match="the destination node runs an older version"):
+        with pytest.raises(FailedPrecondition, match="the destination node has move protocol 1"):
             VolumeSender(str(source), cast("BinaryIO", stream)).perform_handshake(SECRET, is_last=False)
         thread.join()
 

@@ -68,7 +68,7 @@ def build_http_notification(
         return build(format_text(message, cluster_name, lambda each: len(build(each).body) <= bytes_max))
 
     if kind is AlertFormat.JSON and detect_receiver_format(address) is AlertFormat.DISCORD:
-        kind = AlertFormat.DISCORD  # Earlier releases stored JSON as the format, which Discord always rejects.
+        kind = AlertFormat.DISCORD  # `alert create` accepts JSON for any address, but Discord always rejects it.
     message = _remove_details(message) if message.is_short else message
     match kind:
         case AlertFormat.SLACK:

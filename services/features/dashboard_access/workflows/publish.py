@@ -36,7 +36,6 @@ from swarmbus.kit.errors import (
     NotFound,
     PermissionDenied,
     SwarmError,
-    Unimplemented,
 )
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
 from swarmbus.kit.model.networking.served_ports import list_served_ports
@@ -70,7 +69,6 @@ async def publish_dashboard(
     ``acme`` has the directory and the contact to configure first.
     """
     client = context.client
-    await _require_sessions(context)
     cluster, services = await client.clusters.get(), await client.services.list()
     existing = next(iter(list_dashboard_services(services)), None)
     current = None if existing is None else read_site(existing.spec)
@@ -115,9 +113,7 @@ async def unpublish_dashboard(context: Context) -> tuple[bool, int]:
     Returns whether it was published, and the number of revoked sessions. They are revoked in either case.
     """
     client = context.client
-    services, ended = list_dashboard_services(await client.services.list()), 0
-    with suppress(*(() if services else (Unimplemented,))):  # A cluster that was never upgraded has no sessions.
-        ended = await _end_all_sessions(context)
+    services, ended = list_dashboard_services(await client.services.list()), await _end_all_sessions(context)
     if services:
         for service in services:
             with suppress(NotFound):
@@ -128,13 +124,6 @@ async def unpublish_dashboard(context: Context) -> tuple[bool, int]:
             with suppress(NotFound, FailedPrecondition):  # A remaining certificate is still for admins only.
                 await client.secrets.remove(secret.id)
     return bool(services), ended
-
-
-async def _require_sessions(context: Context) -> None:
-    try:
-        await context.client.sessions.list()
-    except Unimplemented:
-        raise FailedPrecondition("a manager runs an older version: upgrade every manager, and try again") from None
 
 
 def _generate_secret_name() -> str:

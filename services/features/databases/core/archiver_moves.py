@@ -34,7 +34,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import NodeState, Role, TaskState
+from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
@@ -42,8 +42,6 @@ from swarmbus.kit.model.status.volume_availability import describe_unavailabilit
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.stored_operations import OperationState, decode_operations
 from swarmbus.kit.model.syntax.time_format import format_timestamp
-from swarmbus.kit.model.typed_data.node_reports import has_capability
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -86,12 +84,6 @@ def _list_archivers(view: StoreView) -> Iterator[tuple[Service, Service, Databas
                 yield server, archiver, database
 
 
-def _can_move(view: StoreView) -> bool:
-    """A leader of 0.4.0 runs no operations, and rejects a definition with a moved archive."""
-    managers = (x for x in view.nodes.values() if x.role is Role.MANAGER and x.status.state is NodeState.READY)
-    return all(has_capability(each, NodeCapability.STORED_OPERATIONS) for each in managers)
-
-
 def _find_archive(view: StoreView, database: Database) -> LocalVolume | None:
     return view.find_pinned_volume(VolumeKey(engine="", name=database.instance.archive_volume))
 
@@ -128,7 +120,7 @@ def _find_expired_archive(view: StoreView, database: Database, now: float) -> st
 
 def _must_wait(view: StoreView, name: str, kind: str, now: float) -> bool:
     operations = (each.operation for each in decode_operations(view.resources.values()))
-    return not _can_move(view) or any(
+    return any(
         each.state.is_active
         or (each.kind == kind and each.state is OperationState.FAILED and now < each.finished_at + RETRY_S[kind])
         for each in operations
@@ -158,7 +150,7 @@ class RemovedArchiveLoop:
         for _, archiver, database in _list_archivers(view):
             archive = _find_archive(view, database)
             is_removed = archive is not None and archive.node_id not in view.nodes
-            if archive is not None and is_removed != _is_held(archiver) and (_can_move(view) or not is_removed):
+            if archive is not None and is_removed != _is_held(archiver):
                 spec = specs.with_archiver_held(archiver.spec, is_held=is_removed)
                 changed = replace(archiver, spec=spec, spec_version=next_spec_version(view, archiver))
                 # A waiting task has the earlier constraints, and would be scheduled in this pass.
@@ -183,8 +175,6 @@ def suggest_archive_recovery(view: StoreView, server: Service, database: Databas
         return suggest(
             "follow ", swarmctl("why", name), " first, because an archiver moves only while its database serves"
         )
-    if not _can_move(view):
-        return suggest("upgrade every manager, after which the archiver moves automatically")
     if archive is not None and (node := view.nodes.get(archive.node_id)) and node.backed_up_at is not None:
         return suggest("run ", swarmctl("node rm --force", node.id), ", after which the archiver moves automatically")
     return suggest(

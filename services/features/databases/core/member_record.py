@@ -56,7 +56,7 @@ class MemberNote:
     is_seed: bool = False
     """``Marker.is_seed``."""
     can_follow_seed: bool = False
-    """False for a member of 0.4.0, whose clone doesn't stream until it may vote."""
+    """Always set, because a seed of 0.5.0 doesn't let a member without it catch up first."""
     is_retired: bool = False
     """``Volume.is_retired``."""
     verifier: str = ""

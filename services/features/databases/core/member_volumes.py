@@ -12,15 +12,12 @@ Invariants:
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from swarmbus.features.databases.core.member_names import get_member_name
 from swarmbus.features.databases.task_contract import ServerSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.value import Value
-
-if TYPE_CHECKING:
-    from swarmbus.features.databases.core.member_record import MemberNote
 
 SEED_SLOT: Final = 1
 CAUGHT_UP_BYTES: Final = 16 << 20
@@ -154,7 +151,6 @@ class SeedState(Value, frozen=True, kw_only=True):
     """The highest position that a streaming member has flushed, or 0."""
     alone_until_lsn: int = 0
     """A position after the last commit that needed no standby, or 0 if it isn't measured yet."""
-    notes: tuple[MemberNote, ...] = ()
 
 
 class SeedStep(Enum):
@@ -166,18 +162,13 @@ class SeedStep(Enum):
 
 
 def choose_seed_step(state: SeedState) -> SeedStep:
-    """Return the seed's next step toward having every acknowledged commit on two members.
-
-    A member of 0.4.0 can't catch up first. It gets its role only after the measurement, so its clone has those commits.
-    """
-    older = [each for each in state.notes if not each.can_follow_seed]
+    """Return the seed's next step toward having every acknowledged commit on two members."""
     if state.commits_alone:
         has_caught_up = state.standby_lsn > 0 and state.flushed_lsn - state.standby_lsn < CAUGHT_UP_BYTES
-        return SeedStep.REQUIRE_STANDBY if has_caught_up or older else SeedStep.WAIT
+        return SeedStep.REQUIRE_STANDBY if has_caught_up else SeedStep.WAIT
     if not state.alone_until_lsn:
         return SeedStep.MEASURE if state.requires_standby else SeedStep.WAIT
-    is_copied = state.standby_lsn >= state.alone_until_lsn or any(each.has_data for each in older)
-    return SeedStep.ADMIT_VOTERS if is_copied else SeedStep.WAIT
+    return SeedStep.ADMIT_VOTERS if state.standby_lsn >= state.alone_until_lsn else SeedStep.WAIT
 
 
 def describe_retirement(settings: ServerSettings) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""Decides which nodes can run a database's archiver, and whether the cluster supports databases and their members."""
+"""Decides which nodes can run a database's archiver, and whether the cluster can run a database's members."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Availability, NodeState, Role
-from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES, has_capability
+from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.constraints import (
     SELECT_NODES_HINT,
@@ -50,45 +50,10 @@ def can_run_database(node: Node, database: Database, architectures: Sequence[str
     )
 
 
-def list_outdated_nodes(nodes: Iterable[Node]) -> list[str]:
-    """Return the names of the nodes whose servers lack roles, settings, and locales, which are as new as operations."""
-    return sorted(each.name for each in nodes if not has_capability(each, NodeCapability.STORED_OPERATIONS))
-
-
 def select_download_nodes(able: Collection[NodeId], usage: Iterable[NodeUsage], size_bytes: int) -> set[NodeId]:
     """Return the nodes for a copy of an archive. It must not fill a disk, which may also have a database's data."""
     disks = ((each.node_id, disk) for each in usage for disk in each.disks)
     return {*able} - {node_id for node_id, disk in disks if disk.free_bytes < 2 * size_bytes}
-
-
-def select_archive_readers(nodes: Sequence[Node], *, is_compressed: bool) -> Sequence[Node]:
-    """Return the nodes for a download of an archive. Raises FailedPrecondition if all are too old to open it.
-
-    Compressed archives and stored operations were added in the same release.
-    """
-    current = [each for each in nodes if has_capability(each, NodeCapability.STORED_OPERATIONS)]
-    if is_compressed and nodes and not current:
-        error = FailedPrecondition(
-            f"the copy is compressed, which needs a later version on {_join_names(nodes, ' or ')}"
-        )
-        error.add_note("run `swarmctl node upgrade`, and try again")
-        raise error
-    return current or nodes
-
-
-def check_managers(nodes: Iterable[Node], name: str) -> None:
-    """Raise FailedPrecondition if a leader could ignore a new database's labels, and so fill or remove it by mistake.
-
-    Every node reports the plugin for secret variables, starting with the release that added databases.
-    """
-    managers = (each for each in nodes if each.role is Role.MANAGER and each.backed_up_at is None)
-    older = [x.name or x.id for x in managers if not has_capability(x, NodeCapability.SECRET_VARIABLES)]
-    if older:
-        error = FailedPrecondition(
-            f"cannot create database {name}: every manager must run a version with managed databases"
-        )
-        error.add_note(f"upgrade or demote {', '.join(sorted(older))}, and try again")
-        raise error
 
 
 def check_high_availability(nodes: Iterable[Node], database: Database, architectures: Sequence[str]) -> None:
@@ -103,10 +68,6 @@ def check_high_availability(nodes: Iterable[Node], database: Database, architect
             steps.append(f"add {missing - len(workers)} more with `swarmctl node add --role manager USER@HOST`")
         reason = f"it needs {MANAGERS_MIN} managers, and the cluster has {len(managers)}"
         raise _build_error(database, reason, ", and ".join(steps))
-    # Every node's gateway serves the database's port, and an earlier release would send clients to standbys too.
-    if older := [each for each in current if not has_capability(each, NodeCapability.LEASES)]:
-        reason = f"every node must run a version with leases, unlike {_join_names(older, ', ')}"
-        raise _build_error(database, reason, "run `swarmctl node upgrade`, or remove the nodes that are gone")
     able = [each for each in current if can_run_database(each, database, architectures)]
     constraints = database.constraints
     eligible = [each for each in able if satisfies_all_constraints(each, parse_constraints(constraints))]

@@ -1,7 +1,7 @@
 """Compares the versions of a database's runtimes.
 
 An image's tag has the versions of the packages that write the data, as in ``18.6_pgvector0.8.1``. A command has no
-other record of a running database, whose lock may have been replaced. The tags of 0.4.0 have only the server's.
+other record of a running database, whose lock may have been replaced. A tag can have only the server's.
 """
 
 from __future__ import annotations

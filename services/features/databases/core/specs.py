@@ -256,7 +256,7 @@ def build_server_spec(
     port = specs.PortConfig(target_port=ENGINE_PORTS[database.engine], published_port=database.port, ingress=ingress)
     aliases: tuple[str, ...] = (database.declared_as,) if database.declared_as else ()
     if (host := _get_host(database)) != database.name:
-        aliases += (host,)  # Nodes of version 0.4.0 don't derive this name.
+        aliases += (host,)  # Version 0.5.0 reads this alias, and removing it would restart the server.
     task = replace(
         task,
         container=container,

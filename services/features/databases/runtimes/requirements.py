@@ -17,7 +17,7 @@ from swarmbus.operations.packages.locks import RESTIC_PACKAGES, LockedRuntime
 PYTHON: Final = "3.13"
 _SERVERS: Final = {Engine.POSTGRES: "postgresql", Engine.VALKEY: "valkey-server"}
 _BARMAN: Final = ("psycopg2", "python-dateutil", "zstandard", "rsync", "file")
-"""Only the archivers of 0.4.0 run Barman. Later ones need the program zstd, on which zstandard depends."""
+"""Version 0.5.0 ignores a stored lock without these. Patroni needs the first two, and zstandard supplies zstd."""
 _PATRONI: Final = ("psutil", "pyyaml")
 """Its other requirements are a wheel, or are only for patronictl, which swarmbus doesn't run."""
 _TOOLS: Final[Mapping[Engine, tuple[str, ...]]] = {

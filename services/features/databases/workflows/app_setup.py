@@ -140,7 +140,7 @@ async def _create_databases(context: Context, steps: Sequence[tuple[Database, bo
         context.output.print_to_stderr(f"creating database {name}" if is_new else f"using database {name}")
         if is_new:
             await store_new_database(context, database)
-        # A command of 0.4.0 may have created the server, but not its archiver.
+        # `operation cancel --force` can leave a new server without its archiver.
         elif definitions.has_archiver(database) and not await lifecycle.find_archiver(context.client, database):
             await store_change(context, Change(database=database, base=database))
     for database, is_new in steps:

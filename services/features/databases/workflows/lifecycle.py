@@ -24,7 +24,7 @@ from swarmbus.features.databases.core import definitions, history, specs, task_o
 from swarmbus.features.databases.core.concurrent_changes import merge_settings
 from swarmbus.features.databases.core.definitions import get_archiver_name, has_archiver, is_member, read_database
 from swarmbus.features.databases.core.member_volumes import SEED_SLOT
-from swarmbus.features.databases.core.placement import can_run_database, check_managers, list_architectures
+from swarmbus.features.databases.core.placement import can_run_database, list_architectures
 from swarmbus.features.databases.core.service_keys import DEFINITION
 from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine, Instance, Origin, UpgradeOrigin
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
@@ -205,7 +205,6 @@ async def new_database(
         hint = f"use {' or '.join(f'{engine}:{each}' for each in versions)}"
         raise InvalidArgument.at("engine", "is not an available version", f"{engine}:{major_version}", hint)
     nodes = [each for each in await context.list_nodes() if each.backed_up_at is None]
-    check_managers(nodes, name)
     services = await context.client.services.list()
     confine = confine or (source is not None and source.is_confined) or await context.is_operator()
     if stack and (source is None or source.stack != stack):

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.logins import build_roles
-from swarmbus.features.databases.core.placement import can_run_database, check_high_availability, list_outdated_nodes
+from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.core.settings import normalize_locale
 from swarmbus.features.databases.records import APP_ROLE, Access, Database, Engine, RemoteBackup, Role
 from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, RUN_DIRECTORY, Program
@@ -309,34 +309,11 @@ async def choose_stack(context: Context, name: str) -> str:
     return stack
 
 
-async def _check_node_versions(context: Context, database: Database, existing: Database | None) -> None:
-    """Raise FailedPrecondition if a node that can run the server would ignore its configuration."""
-    wanted = (database.roles, database.settings, database.locale)
-    if not any(wanted) or (existing is not None and wanted == (existing.roles, existing.settings, existing.locale)):
-        return
-    volumes = definitions.list_member_volumes(database.instance)[: None if database.is_highly_available else 1]
-    pinned = {await lifecycle.find_volume_node(context, each) for each in volumes}
-    constraints = parse_constraints(database.constraints)
-    if outdated := list_outdated_nodes(
-        each
-        for each in await context.list_nodes()
-        if each.id in pinned
-        or (None in pinned and can_run_database(each, database, ()) and satisfies_all_constraints(each, constraints))
-    ):
-        error = FailedPrecondition(
-            f"cannot configure database {database.name}: roles, settings, and locales need a later version of swarmbus "
-            f"on {', '.join(outdated)}"
-        )
-        error.add_note("run `swarmctl node upgrade` first")
-        raise error
-
-
 async def check_settings(
     context: Context, database: Database, existing: Database | None, *, is_plan: bool = False
 ) -> None:
     """Raise a SwarmError for settings that can't work. Except for a plan, this writes to a new backup destination."""
     reject(specs.find_database_problems(database, existing))
-    await _check_node_versions(context, database, existing)
     if database.remote_backup is not None and database.remote_backup != (existing and existing.remote_backup):
         if database.expires_at is not None:
             raise InvalidArgument.at("--backup-to", "does not apply to a fork that expires")

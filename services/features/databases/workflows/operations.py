@@ -16,7 +16,7 @@ from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import Database, Engine, Origin
 from swarmbus.features.databases.workflows import lifecycle, remote_backup
 from swarmbus.features.databases.workflows.runtimes import Images, choose_runtimes, ensure_runtime_image, reuse_images
-from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError, Unimplemented
+from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.stored_operations import StoredOperation, encode_value
@@ -75,17 +75,12 @@ def hash_request(*values: object) -> str:
     return hashlib.sha256(encode_value(values, "request")).hexdigest()
 
 
-async def list_operations(context: Context) -> tuple[StoredOperation, ...]:
-    try:
-        return await context.client.operations.list()
-    except Unimplemented:  # The leader runs an earlier version.
-        return ()
-
-
 async def find_active(context: Context, *names: str) -> StoredOperation | None:
     """Return an operation that is changing one of these databases, unless the caller is part of it."""
     others = {each.lower() for each in names} - HELD_SUBJECTS.get()
-    active = (each for each in await list_operations(context) if each.state.is_active and not each.is_run_by_client)
+    active = (
+        each for each in await context.client.operations.list() if each.state.is_active and not each.is_run_by_client
+    )
     return next((each for each in active if not others.isdisjoint(map(str.lower, each.scope.subjects))), None)
 
 

@@ -118,7 +118,7 @@ async def check_promotion(context: Context, candidate: Database, old: Database) 
 
 
 async def choose_retired_name(context: Context, candidate: Database, old: Database) -> str:
-    """Return the name for the old instance. An interrupted command of 0.4.0 may have stored it already."""
+    """Return the name for the old instance. An attempt that was canceled by force may have stored it."""
     if candidate.unfinished is not None and has_data_of(old, candidate):
         return candidate.unfinished.retired
     stored = (x.name for x in await lifecycle.list_databases(context) if x.name != old.name and has_data_of(x, old))

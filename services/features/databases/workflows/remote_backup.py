@@ -30,7 +30,7 @@ from swarmbus.client.build import service_spec
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE
 from swarmbus.features.databases.core.history import get_backed_up_volume, is_same_instance, read_terms
 from swarmbus.features.databases.core.history_selection import is_only_history
-from swarmbus.features.databases.core.placement import select_archive_readers, select_download_nodes
+from swarmbus.features.databases.core.placement import select_download_nodes
 from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, build_copy_tags, parse_copy_tags
 from swarmbus.features.databases.core.specs import find_name_problems
 from swarmbus.features.databases.core.task_output import decode_output
@@ -112,6 +112,7 @@ class Download(Value, frozen=True, kw_only=True):
     patterns: tuple[str, ...] = ()
     """The files that the restore needs, or none for the whole snapshot."""
     is_compressed: bool = False
+    """Unused. The operations of 0.5.0 have it."""
 
 
 def parse_restore_time(text: str, now: float) -> float:
@@ -579,10 +580,8 @@ async def download_archive(context: Context, database: Database, volume: str, no
     size_bytes = job.job_status.saved[-1].size_bytes if job.job_status and job.job_status.saved else 0
     if not (targets := select_download_nodes(node_ids, await context.client.nodes.list_usage(), size_bytes)):
         raise FailedPrecondition(f"no node has enough disk space for the copy in {repository.to}")
-    # A node that tags the periods also compresses its archives.
-    readers = select_archive_readers([x for x in nodes if x.id in targets], is_compressed=bool(newest.tags.periods))
     download = Download(repository=repository, snapshot_id=newest.snapshot_id, at=newest.at)
-    await download_copy(context, download, volume, [f"node.id!={each.id}" for each in nodes if each not in readers])
+    await download_copy(context, download, volume, [f"node.id!={each.id}" for each in nodes if each.id not in targets])
     return True
 
 

@@ -90,7 +90,7 @@ class Restore(operations.Prepared, frozen=True, kw_only=True):
     is_fork: bool = False
     new: Database | None = None
     source: RestoreSource | None = None
-    """None if ``new`` is already stored, because a command of 0.4.0 or a cluster restore has left it unfinished."""
+    """None if ``new`` is already stored, because a cluster restore has left it unfinished."""
     filler: Database | None = None
     """The temporary server of a copy into another stack."""
 

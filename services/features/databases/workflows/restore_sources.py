@@ -22,10 +22,10 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, history, task_output
 from swarmbus.features.databases.core import history_selection as selection
-from swarmbus.features.databases.core.archive_manifest import COMPRESSED_FORMAT, FORMAT, Manifest, decode_manifest
+from swarmbus.features.databases.core.archive_manifest import FORMAT, Manifest, decode_manifest
 from swarmbus.features.databases.core.archive_paths import list_restore_patterns
 from swarmbus.features.databases.core.history_selection import Backup, Choice, Unrestorable
-from swarmbus.features.databases.core.placement import can_run_database, select_archive_readers
+from swarmbus.features.databases.core.placement import can_run_database
 from swarmbus.features.databases.core.remote_copies import RemoteCopy
 from swarmbus.features.databases.core.specs import build_archive_inspection_spec
 from swarmbus.features.databases.records import ArchiveOrigin, Database, Engine, RemoteBackup, Term
@@ -169,9 +169,7 @@ async def fetch_source(
     if (download := source.download) is None:
         return source.origin
     nodes, architectures = await context.list_nodes(), await fetch_architectures(context, new)
-    able = [each for each in nodes if can_run_database(each, new, architectures)]
-    readers = able if source.origin is None else select_archive_readers(able, is_compressed=download.is_compressed)
-    constraints = [f"node.id!={each.id}" for each in nodes if each not in readers]
+    constraints = [f"node.id!={each.id}" for each in nodes if not can_run_database(each, new, architectures)]
     context.output.print_to_stderr(
         f"downloading the copy of {format_timestamp(download.at)} from {download.repository.to}"
     )
@@ -311,7 +309,7 @@ async def _select_source(search: _Search) -> RestoreSource:
         if backup.is_dump or copy in manifests:
             manifest, is_named = manifests.get(copy), search.request.instance == _name_copy(copy)
             patterns = () if manifest is None or is_named else list_restore_patterns(manifest, at)
-            found = _describe_remote(copy, search.repositories[copy], at, patterns, manifest)
+            found = _describe_remote(copy, search.repositories[copy], at, patterns)
             return replace(found, hints=_suggest_retries(search, backup, is_partial=bool(patterns)))
         await _read_manifests(search, search.repositories[copy], manifests)
     return _describe_local(search.owners[backup.volume], ArchiveOrigin(archive_volume=backup.volume, at=at))
@@ -370,14 +368,9 @@ def _describe_local(owner: Database, origin: ArchiveOrigin) -> RestoreSource:
 
 
 def _describe_remote(
-    copy: RemoteCopy,
-    repository: Repository,
-    at: float | None,
-    patterns: tuple[str, ...],
-    manifest: Manifest | None = None,
+    copy: RemoteCopy, repository: Repository, at: float | None, patterns: tuple[str, ...]
 ) -> RestoreSource:
     tags = copy.tags
-    is_compressed = bool(tags.periods) if manifest is None else manifest.format == COMPRESSED_FORMAT
     return RestoreSource(
         engine=tags.engine,
         major_version=tags.major_version,
@@ -386,13 +379,7 @@ def _describe_remote(
         origin=ArchiveOrigin(archive_volume=tags.volume, at=copy.limit_time(at))
         if tags.engine is Engine.POSTGRES
         else None,
-        download=Download(
-            repository=repository,
-            snapshot_id=copy.snapshot_id,
-            at=copy.at,
-            patterns=patterns,
-            is_compressed=is_compressed,
-        ),
+        download=Download(repository=repository, snapshot_id=copy.snapshot_id, at=copy.at, patterns=patterns),
     )
 
 

@@ -27,7 +27,7 @@ from swarmbus.features.databases.runtimes.catalog import (
     resolve_runtime_image,
 )
 from swarmbus.features.databases.task_contract import PREVIOUS_RUNTIME, RUNTIME
-from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.operations.context import Context
@@ -62,10 +62,7 @@ def name_stored_lock(engine: Engine, major_version: int) -> str:
 
 async def fetch_stored_locks(context: Context) -> StoredLocks:
     """Return the cluster's locks. They are resources, which only admins can write."""
-    try:
-        payloads = {x.name: x.spec.payload for x in await context.client.resources.list(Filters(kinds=(LOCK_KIND,)))}
-    except PermissionDenied:  # A node with 0.4.0 shows no resources to a user who is limited to stacks.
-        return {}
+    payloads = {x.name: x.spec.payload for x in await context.client.resources.list(Filters(kinds=(LOCK_KIND,)))}
     locks = {}
     for engine, versions in ENGINE_VERSIONS.items():
         for major in versions:

@@ -26,9 +26,8 @@ from swarmbus.features.databases.task_contract import (
     Period,
 )
 from swarmbus.features.databases.workflows.attached import Requests, fetch_requests, list_attached
-from swarmbus.features.databases.workflows.operations import list_operations
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks, find_update, get_locked_versions
-from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.messages.volumes import BACKUP_UNREACHABLE, LocalVolumeEntry
@@ -123,9 +122,7 @@ async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStat
     if not servers:
         return ()
     own = tuple(x.id for x in services if any(definitions.is_member(x, database) for _, database in servers))
-    reports: Sequence[TaskReport] = ()
-    with suppress(Unimplemented):  # The leader runs an earlier version.
-        reports = await client.services.status_reports()
+    reports = await client.services.status_reports()
     holders: dict[ServiceId, TaskId | None] = {}
     for server, database in servers:
         if database.instance.generation and not database.is_stopped:
@@ -146,7 +143,7 @@ async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStat
         issues=await client.issues.list(),
         requests=await fetch_requests(context),
         locks=await fetch_stored_locks(context),
-        operations=await list_operations(context),
+        operations=await context.client.operations.list(),
     )
     return tuple(_build_status(cluster, server, database) for server, database in servers)
 

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.features.databases.core import inheritance
 from swarmbus.features.databases.core.definitions import parse_database, read_database
-from swarmbus.features.databases.core.placement import list_outdated_nodes
 from swarmbus.features.databases.core.settings import find_locale_problems
 from swarmbus.features.databases.core.specs import with_definition
 from swarmbus.features.databases.core.task_output import decode_output
@@ -119,14 +118,6 @@ async def import_database(
         if database.engine is not Engine.POSTGRES:
             raise FailedPrecondition(f"cannot import into {name}: only PostgreSQL supports imports")
         task = await lifecycle.find_server_task(context, database)
-        if outdated := list_outdated_nodes(each for each in await context.list_nodes() if each.id == task.node_id):
-            node = outdated[0]
-            error = FailedPrecondition(
-                f"cannot import into {name}: node {node} runs an earlier version, whose import omits roles and grants, "
-                "and lets app bypass row security"
-            )
-            error.add_note(f"run `swarmctl node upgrade {node}` first")
-            raise error
         first = await anext(source, b"")
         if not first:
             raise FailedPrecondition(f"cannot import into {name}: the input is empty")
@@ -136,9 +127,7 @@ async def import_database(
         if database.locale and not locale:
             locale = database.locale
             print_differences(context, [f"text is sorted by {locale}, the locale of {name}, and not by the source's"])
-        arguments = [locale] if locale else []
-        if options not in {None, ImportOptions()}:  # The importer of 0.4.0 rejects this argument.
-            arguments = [locale, msgspec.json.encode(options).decode()]
+        arguments = [locale, msgspec.json.encode(options or ImportOptions()).decode()]
         result = await _run_importer(context, database, task.id, first, source, arguments)
     context.output.on_interrupt = ""
     if result.tables and result.locale != database.locale:

@@ -58,7 +58,7 @@ async def _prepare(context: Context, name: str, major_version: int) -> Upgrade:
     old = await lifecycle.get_database(context, name)
     if old.engine is not Engine.POSTGRES:
         raise FailedPrecondition(f"cannot upgrade {name}: only PostgreSQL has major version upgrades")
-    # A copy without an operation is left by a command of 0.4.0, a cluster restore, or `operation cancel --force`.
+    # A copy without an operation is left by a cluster restore or `operation cancel --force`.
     copy = next((each for each in await lifecycle.list_databases(context) if _is_copy_of(each, old)), None)
     if copy is not None and copy.instance.major_version != major_version:
         error = FailedPrecondition(f"an upgrade of {name} to version {copy.instance.major_version} is unfinished")
@@ -160,7 +160,7 @@ async def _upgrade_copy(context: Context, switch: Switch, journal: Journal[Switc
 
 
 async def _check_current(context: Context, old: Database, copy: Database) -> None:
-    """The operation's lock doesn't apply to ``service scale``, or to a command of 0.4.0."""
+    """The operation's lock doesn't apply to ``service scale``."""
     if await _is_outdated(context, old, copy):
         raise FailedPrecondition(f"another command started or changed {old.name} during the upgrade")
 

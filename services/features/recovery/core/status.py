@@ -5,7 +5,7 @@ Invariant: no text has the destination, because viewers read them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -26,15 +26,11 @@ from swarmbus.features.volume_backups.core.cluster_coverage import list_coverage
 from swarmbus.features.volume_backups.core.cluster_jobs import ItemCoverage
 from swarmbus.features.volume_backups.spec.destinations import hide_destination
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, get_remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.time_format import format_timestamp
-from swarmbus.kit.model.typed_data.node_reports import has_capability
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.view import StoreView
 
 CLUSTER: Final = "cluster"
@@ -50,7 +46,7 @@ _CHECK_DESTINATION: Final = suggest(
 
 
 def build_report(view: StoreView, now: float) -> BackupReport:
-    settings, gaps = find_settings(view), (*list_gaps(view), *_find_old_nodes(view))
+    settings, gaps = find_settings(view), tuple(list_gaps(view))
     if settings is None or settings.mode is not Mode.ENABLED:
         names = ((STATE_KIND, CLUSTER), (IMAGES_KIND, CLUSTER), *((x.kind, x.name) for x in list_coverage(view, now)))
         items = (BackedUpItem(kind=kind, name=name, problem="cluster backups are not enabled") for kind, name in names)
@@ -106,12 +102,6 @@ def list_unrestored(settings: Settings) -> Iterator[BackupGap]:
         restore = ("run the recovery command again",) if is_direct else elsewhere
         remedy = suggest(*restore, "; to abandon it, run ", swarmctl("backup disable"), " and ", _ENABLE_AGAIN)
         yield build_gap(UNRESTORED_KIND, title, f"{title} was not recovered from cluster {cluster_id}", remedy)
-
-
-def list_old_nodes(nodes: Iterable[Node]) -> list[Node]:
-    """Return the nodes whose version has no cluster backups. Stored operations came with the same release."""
-    known = (each for each in nodes if each.description.drivers and not each.status.archived)
-    return [each for each in known if not has_capability(each, NodeCapability.STORED_OPERATIONS)]
 
 
 def _build_issue(key: str, name: str, text: str, remedy: Remedy) -> Issue:
@@ -175,13 +165,3 @@ def _find_kit_gaps(view: StoreView, settings: Settings) -> Iterator[BackupGap]:
     if derive_kit_digest(key, settings.to, credentials) != settings.kit_digest:
         text = "the recovery kit is outdated, because the storage credentials or the destination changed"
         yield build_gap("kit", CLUSTER, text, suggest("run ", _ENABLE_AGAIN, ", and store the new kit"))
-
-
-def _find_old_nodes(view: StoreView) -> Iterator[BackupGap]:
-    for node in sorted(list_old_nodes(view.nodes.values()), key=lambda each: each.name):
-        volumes = [each.name for each in view.local_volumes.values() if each.kept and each.node_id == node.id]
-        effects = [f"cannot back up {format_name_list(volumes)}"] if volumes else []
-        effects += ["cannot back up the state as the leader"] if node.role is Role.MANAGER else []
-        if effects:
-            text = f"node {node.name} runs an earlier version, which {' and '.join(effects)}"
-            yield build_gap("node", node.name, text, suggest("run ", swarmctl("node upgrade")))

@@ -13,7 +13,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.recovery.core.status import list_old_nodes
 from swarmbus.features.recovery.kit_file import Kit, find_existing_kit, format_kit, generate_master_key, write_kit
 from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackupReport
 from swarmbus.features.recovery.records import (
@@ -49,7 +48,6 @@ from swarmbus.kit.errors import (
     SwarmError,
 )
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.states import Role
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 POLL_S: Final = 1.0
@@ -170,11 +168,6 @@ async def _require_admin(context: Context, verb: str) -> None:
 async def _check_cluster(context: Context) -> Settings | None:
     """Return the current settings. Raises a SwarmError if backups can't be enabled."""
     await _require_admin(context, "enable")
-    for node in list_old_nodes(await context.list_nodes()):
-        if Role.MANAGER in {node.role, node.spec.desired_role}:
-            raise FailedPrecondition(
-                f"cannot enable backups: manager {node.name} runs an earlier version: run `swarmctl node upgrade`"
-            )
     known = await fetch_settings(context)
     if known is not None and known.mode is Mode.RECOVERING:
         raise FailedPrecondition(

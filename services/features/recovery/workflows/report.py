@@ -6,7 +6,6 @@ from typing import Final
 
 from swarmbus.client.client import call_method
 from swarmbus.features.recovery.messages import GET_REPORT, BackupReport
-from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages.method import Empty
 from swarmbus.operations.context import Context
 
@@ -14,7 +13,4 @@ ENABLE_COMMAND: Final = "swarmctl backup enable s3://HOST/BUCKET --kit recovery.
 
 
 async def fetch_report(context: Context) -> BackupReport:
-    try:
-        return await call_method(context.client, GET_REPORT, Empty())
-    except Unimplemented:
-        raise Unimplemented("this cluster's version has no cluster backups: run `swarmctl node upgrade`") from None
+    return await call_method(context.client, GET_REPORT, Empty())

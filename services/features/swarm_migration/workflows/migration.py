@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Mapping
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -28,11 +27,10 @@ from swarmbus.features.swarm_migration.workflows.reporting import CheckSkipped, 
 from swarmbus.features.swarm_migration.workflows.stack_move import MovePlan, StackMove
 from swarmbus.features.swarm_migration.workflows.stack_return import undo_migration
 from swarmbus.features.swarm_migration.workflows.trust import reject_untrusted
-from swarmbus.kit.errors import Conflict, SwarmError, Unimplemented
+from swarmbus.kit.errors import Conflict, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.security.registry_logins import get_login, is_same_registry, with_login
-from swarmbus.kit.model.security.stored_logins import RegistryLogin
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.stacks import list_secrets_and_configs
 from swarmbus.operations.stored.progress import ProgressRecorder
@@ -85,9 +83,7 @@ async def plan_migration(move: StackMove) -> MovePlan:
 async def compare_clusters(move: StackMove, plan: MovePlan) -> list[Difference]:
     """Return the nodes, settings, and registry logins that the stack would lose."""
     specs = plan.specs.values()
-    logins: Sequence[RegistryLogin] = ()
-    with suppress(Unimplemented):
-        logins = await move.context.client.registries.list()
+    logins = await move.context.client.registries.list()
     names = sorted({each.task.container.image for each in specs if images.may_need_login(each, logins)})
     results = await asyncio.gather(*(asyncio.to_thread(move.source.requires_login, each) for each in names))
     private = {image for image, is_private in zip(names, results, strict=True) if is_private}

@@ -12,7 +12,7 @@ import msgspec
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
-from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, CHECK_DATABASES, HAS_DUMP, HAS_FILES
+from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, CHECK_DATABASES, HAS_DUMP
 from swarmbus.kit.model.storage.volume_copies import CACHE, PREFLIGHT, VOLUME_PATH_VARIABLE
 
 _KINDS = ("within", "last", "hourly", "daily", "weekly", "monthly", "yearly")
@@ -42,17 +42,12 @@ async def _save_volume_backup(context: Context, flags: argparse.Namespace) -> No
 
 
 def _add_restore_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
-        "--at",
-        default="",
-        metavar="TIME",
-        help="snapshot ID to restore, or a time to restore the newest backup up to that time",
-    )
+    parser.add_argument("--at", help=argparse.SUPPRESS)  # Version 0.5.0 passes it in addition to the environment.
     add_boolean_flag(parser, "--verify", help="reread the restored data and compare it with the backup")
     add_boolean_flag(parser, "--read-all", help="first check that all backup data is readable")
     parser.add_argument(
         CHECK_DATABASES,
-        choices=(HAS_FILES, HAS_DUMP),
+        choices=("files", HAS_DUMP),  # Version 0.5.0 also passes "files", which has no effect.
         help="contents of a database's backup; with a dump, reject the files of a running server even if the "
         "dump's format is unknown",
     )
@@ -65,7 +60,6 @@ async def _restore_volume_from_backup(context: Context, flags: argparse.Namespac
     repository = restic.ResticRepository(flags.volume, flags.where, flags.port, os.environ)
     restoring.run_restore_task(
         repository,
-        flags.at,
         context.clock.wall(),
         verify=flags.verify,
         read_all=flags.read_all,

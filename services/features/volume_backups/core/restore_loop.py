@@ -58,7 +58,7 @@ class VolumeRestoreLoop(FilteredServiceLoop):
     tables = frozenset({Table.NODE, Table.SERVICE, Table.TASK, Table.LOCAL_VOLUME})
 
     def __init__(self, pinning: VolumePinningLoop) -> None:
-        super().__init__(_is_finished_by_leader)
+        super().__init__(_is_pinning_restore)
         self._pinning = pinning
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
@@ -146,7 +146,8 @@ def _is_newer(copy: LocalVolume, job: Service) -> bool:
     return not 0 < copy.meta.created_at < job.meta.created_at
 
 
-def _is_finished_by_leader(service: Service) -> bool:
+def _is_pinning_restore(service: Service) -> bool:
+    """The job of a restore test is excluded, because its volume is never pinned."""
     job = None if service.spec.task.copies is None else classify_system_task(service.spec)
     return isinstance(job, Restore) and job.replaces is not None
 
@@ -154,8 +155,7 @@ def _is_finished_by_leader(service: Service) -> bool:
 def _can_apply(view: PlannerView, job: Service, done: Task, pinned: LocalVolume | None) -> bool:
     """Return whether a completed job has the requested snapshot on a running node, and the old copy is known to be lost.
 
-    A node that runs an older release can restore the wrong snapshot. The state of a node is unknown after a leader
-    change, until the node registers or is marked as down.
+    The state of a node is unknown after a leader change, until the node registers or is marked as down.
     """
     source = None if pinned is None else view.nodes.get(pinned.node_id)
     if (source is not None and source.status.state is NodeState.UNKNOWN) or (pinned and pinned.move is not None):

@@ -2,9 +2,6 @@
 
 The client parses ``--at`` and resolves it against the snapshots that ``swarmctl volume backups`` lists. The restore
 task then applies the resulting ``SnapshotSelector`` to the repository.
-
-Afterward, the client verifies that the restored snapshot matches the selection. This is necessary because a node that
-runs an older release restores a different snapshot if it doesn't find the requested ID.
 """
 
 from __future__ import annotations
@@ -24,10 +21,7 @@ from swarmbus.kit.model.syntax.value_parsing import parse_duration_s
 from swarmbus.kit.model.value import Value
 
 SELECTION: Final = "SWARMBUS_RESTORE_SELECTION"
-"""Environment variable that passes the ``SnapshotSelector`` to a restore task as JSON.
-
-It is a variable instead of a flag because older releases ignore unknown variables but reject unknown flags.
-"""
+"""Environment variable that passes the ``SnapshotSelector`` to a restore task as JSON."""
 SET_ASIDE: Final = "SWARMBUS_RESTORE_SET_ASIDE"
 """Environment variable that gives a restore task the name to which it renames the node's existing copy of the volume."""
 AT_HELP: Final = (
@@ -72,15 +66,6 @@ class SnapshotSelector(Value, frozen=True, kw_only=True):
 
     def names(self, snapshot_id: str) -> bool:
         return bool(self.id) and (snapshot_id.startswith(self.id) or self.id.startswith(snapshot_id))
-
-    @property
-    def arguments(self) -> tuple[str, ...]:
-        """The ``volume fill`` flags that best approximate this selection, in a form that all releases interpret alike."""
-        if self.id:
-            return ("--at", self.id)
-        if self.until >= _LAST_TIME:
-            return ()
-        return ("--at", datetime.fromtimestamp(self.until, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f"))
 
     def __str__(self) -> str:
         if self.id:

@@ -32,7 +32,6 @@ from swarmbus.features.volume_backups.core.snapshot_selection import (
     SELECTION,
     SET_ASIDE,
     SnapshotSelector,
-    build_snapshot_selector,
 )
 from swarmbus.features.volume_backups.programs import database_files
 from swarmbus.features.volume_backups.programs.extended_attributes import may_lack_attributes, restore_attributes
@@ -40,7 +39,7 @@ from swarmbus.features.volume_backups.programs.restic import ResticRepository
 from swarmbus.features.volume_backups.programs.restic_process import parse_json_line
 from swarmbus.features.volume_backups.programs.uploading import write_task_message
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT, PREFERS_DUMP, RESTORED_PATHS
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, TESTED_VOLUME
+from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage.backup_messages import format_branch_choices, format_inconsistency
@@ -54,19 +53,9 @@ _FRESH_COPY_S: Final = 300.0
 """A copy that was written at most this long before a snapshot of an earlier release is from the same run."""
 
 
-def run_restore_task(
-    repository: ResticRepository, at: str, now: float, *, verify: bool, read_all: bool, has_dump: bool
-) -> None:
-    """Restore the snapshot that the task's environment selects; raises a SwarmError.
-
-    Older clients don't set the environment variable and pass only ``at``, the value of the ``--at`` flag.
-    """
-    encoded = os.environ.get(SELECTION)
-    wanted = (
-        msgspec.json.decode(encoded, type=SnapshotSelector)
-        if encoded
-        else build_snapshot_selector(at or None, repository.name, (), now)
-    )
+def run_restore_task(repository: ResticRepository, now: float, *, verify: bool, read_all: bool, has_dump: bool) -> None:
+    """Restore the snapshot that the task's environment selects; raises a SwarmError."""
+    wanted = msgspec.json.decode(os.environ[SELECTION], type=SnapshotSelector)
     # A restore test must not pass on a repository that is known to be damaged, so check such a repository first. A
     # regular restore skips that check in order to recover as much data as possible.
     if read_all or (TESTED_VOLUME in os.environ and repository.is_damaged(repository.list_all_snapshots())):
@@ -195,7 +184,7 @@ def _prepare_databases(top: Path, snapshot: Snapshot, *, has_dump: bool) -> str:
     live = [] if CONSISTENT in tags else [each for each in databases if each.is_live and each not in copied]
     warning = ""
     if CONSISTENT not in tags and INCONSISTENT not in tags:
-        # An earlier release didn't check the files, and those of SQLite don't show whether they were in use.
+        # Without either tag, nothing checked the files, and those of SQLite don't show whether they were in use.
         for each in databases:
             if each.engine != database_files.SQLITE or each.copy is None or each in copied:
                 continue
@@ -216,9 +205,7 @@ def _prepare_databases(top: Path, snapshot: Snapshot, *, has_dump: bool) -> str:
             "" if dump is None else str(dump.relative_to(top)),
             () if dump is None else database_files.list_dump_tools(dump),
         )
-        # An older client doesn't set the variable, and doesn't show a warning.
-        prefers_dump = os.environ.get(PREFERS_DUMP, os.environ.get(REPLACED_NODE))
-        if TESTED_VOLUME in os.environ or (prefers_dump and has_server and (dump or has_dump)):
+        if TESTED_VOLUME in os.environ or (os.environ.get(PREFERS_DUMP) and has_server and (dump or has_dump)):
             write_task_message(warning)
             raise FailedPrecondition(warning)
     # Replace nested databases first, because a base backup also has a copy of each file in the data directory.

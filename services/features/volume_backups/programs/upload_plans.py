@@ -27,7 +27,7 @@ class UploadPlan(Value, frozen=True, kw_only=True):
 
 
 class UploadsPart(FeaturePart, frozen=True, kw_only=True):
-    """Runs in every backup job, including those that earlier releases created."""
+    """Runs in every backup job."""
 
     MODULE: ClassVar[str] = "uploads"
 

@@ -25,7 +25,6 @@ from swarmbus.features.volume_backups.records import (
     SAVE,
     SKIP_UNCHANGED,
     STORE,
-    STORE_LABEL,
 )
 from swarmbus.features.volume_backups.spec.destinations import (
     STORE_VOLUME,
@@ -415,7 +414,6 @@ async def ensure_backup_store(context: Context, destination: NodeDestination, st
         name,
         command=(*STORE, f'{{{{.Task.Port "{PORT}"}}}}', directory),
         ports=(port,),
-        labels={STORE_LABEL: f"{node.id}:{destination.path}"},
         constraints=(f"node.id=={node.id}",),
     )
     if has_volume:

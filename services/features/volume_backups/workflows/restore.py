@@ -24,12 +24,9 @@ from swarmbus.features.volume_backups.core.status import latest_backup_time
 from swarmbus.features.volume_backups.records import (
     CHECK_DATABASES,
     CLUSTER_DESTINATION,
-    CONSISTENT_SUFFIX,
     DUMP_COMMAND,
     HAS_DUMP,
-    HAS_FILES,
     PREFERS_DUMP,
-    format_sqlite_hook,
 )
 from swarmbus.features.volume_backups.spec.destinations import parse_destination
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, is_cluster_job
@@ -77,7 +74,6 @@ from swarmbus.spec.error_collector import ErrorCollector
 VOLUME_WAIT_S = 60.0
 """The maximum time to wait for a node to report a new volume, or for tasks to stop using a volume."""
 CHECK_INTERVAL_S = 0.5
-_UNKNOWN_FLAG_EXIT_CODE = 2
 
 
 class RestoreOptions(NamedTuple):
@@ -166,8 +162,7 @@ async def run_restore(context: Context, volume: str, options: RestoreOptions) ->
     env = {REPLACED_NODE: pinned} | ({} if target.old_copy is None else {SET_ASIDE: old_copy_name})
     env[PREFERS_DUMP] = "yes" if consumers and not options.allow_inconsistent else ""
     has_dump = DUMP_COMMAND.search(request.before) is not None
-    contents = HAS_DUMP if consumers and has_dump else request.contents
-    request = request._replace(contents="" if options.allow_inconsistent else contents)
+    request = request._replace(contents=HAS_DUMP if env[PREFERS_DUMP] and has_dump else "")
     job = await start_restore(context, key, request, ["--verify"] * options.verify, target.constraints, env)
     again = ["swarmctl", "volume", "restore", volume, *_list_source_flags(options, request), "--node"]
     try:
@@ -225,14 +220,11 @@ async def watch_restore(
         context.output.on_interrupt = note
         overdue_at = context.clock.monotonic() + VOLUME_WAIT_S
         while RESTORE_APPLIED_LABEL not in (await client.services.get(job.id)).spec.annotations.labels:
-            if await client.volumes.is_leader_older():
-                await _pin_for_older_leader(context, key, restored.node_id, replaced)
-                break
             if not has_reported and (has_reported := context.clock.monotonic() > overdue_at):
                 context.output.print_to_stderr(f"{key.name} is restored, and is pinned as soon as its nodes respond")
             await asyncio.sleep(CHECK_INTERVAL_S)
-    except (NotFound, FailedPrecondition) as error:
-        if any(each.id == job.id for each in await client.services.list()) or isinstance(error, _WrongSnapshot):
+    except (NotFound, FailedPrecondition):
+        if any(each.id == job.id for each in await client.services.list()):
             raise
         raise await _explain_removed_job(context, key, replaced) from None
     if removes_job:
@@ -240,16 +232,6 @@ async def watch_restore(
             await client.services.remove(job.id)
     context.output.on_interrupt = ""
     return restored
-
-
-async def _pin_for_older_leader(context: Context, key: VolumeKey, node_id: NodeId, replaced: str) -> None:
-    """Pin the restored copy, unless the volume has become available or was pinned elsewhere during the restore."""
-    others = [each for each in await list_volume_copies(context, key) if each.volume.node_id != node_id]
-    check_volume_replaceable(
-        [each for each in others if each.volume.kept or replaced != node_id],
-        {node.id: node for node in await context.client.nodes.list(Filters(archived=True))},
-    )
-    await context.client.volumes.pin(get_volume_reference_names(key)[1], node_id, force=True)
 
 
 async def _explain_removed_job(context: Context, key: VolumeKey, replaced: str) -> FailedPrecondition:
@@ -274,14 +256,6 @@ async def _explain_removed_job(context: Context, key: VolumeKey, replaced: str) 
             error.add_note(f"first stop any running task that mounts {key.name}: `swarmctl volume ls` lists its users")
     error.add_note(f"to restore the backup to a new volume, use `--as {key.name}-2`")
     return error
-
-
-class _WrongSnapshot(FailedPrecondition):
-    """A node restored another snapshot than the requested one."""
-
-
-class NodeTooOld(FailedPrecondition):
-    """A node rejected a restore job before it read the backup, because its release doesn't check databases."""
 
 
 class AmbiguousSelection(FailedPrecondition):
@@ -317,7 +291,7 @@ class BackupSelection(NamedTuple):
     before: str = ""
     """The hook of the backup job."""
     contents: str = ""
-    """The value of ``CHECK_DATABASES``, or empty if the backup isn't known to have a database."""
+    """The value of ``CHECK_DATABASES``, or empty if the job needn't assume a dump."""
 
     @property
     def selected_snapshot(self) -> SavedVolume | None:
@@ -342,12 +316,10 @@ async def select_backup(context: Context, job: Service, volume: str, at: str | N
         context.output.print_to_stderr(f"warning: {problem.what}")
     listed = (job.job_status or JobStatus()).saved
     before = get_job_settings(job.spec).before
-    has_database = CONSISTENT_SUFFIX in before or format_sqlite_hook("") in before
     if problem is not None and problem.backup_state == BACKUP_INCONSISTENT:
         context.output.print_to_stderr(f"warning: {problem.what}")
-        has_database = True
     selection = build_snapshot_selector(at, volume, listed, context.clock.wall())
-    return BackupSelection(jobs.get_job_repository(job), selection, listed, before, HAS_FILES if has_database else "")
+    return BackupSelection(jobs.get_job_repository(job), selection, listed, before)
 
 
 async def start_restore(
@@ -370,11 +342,7 @@ async def start_restore(
         await services.list(), system_services.build_service_name("restore", key.name)
     )
     env = {**env, SELECTION: msgspec.json.encode(request.selection).decode()}
-    args = (
-        *request.selection.arguments,
-        *args,
-        *([f"{CHECK_DATABASES}={request.contents}"] if request.contents else []),
-    )
+    args = (*args, f"{CHECK_DATABASES}={request.contents}") if request.contents else args
     spec = jobs.build_restore_job_spec(name, key, request.source, args, constraints, env)
     return await services.create(jobs.with_image(spec, image or request.source.image))
 
@@ -391,14 +359,6 @@ async def finish_restore(context: Context, key: VolumeKey, request: BackupSelect
                 rejection = _RejectedAsInconsistent(f"cannot restore {request}: {failed.status.error}")
                 rejection.node_id, rejection.report = failed.node_id, failed.status.error
                 raise rejection from None
-            if failed.node_id is not None and request.contents and failed.status.exit_code == _UNKNOWN_FLAG_EXIT_CODE:
-                node = await context.client.nodes.get(failed.node_id)
-                error = NodeTooOld(
-                    f"cannot restore {request} on {node.name or node.id}: its version would restore the live files of "
-                    "a database; upgrade the node"
-                )
-                error.add_note("`swarmctl volume restore --allow-inconsistent` restores the files on any version")
-                raise error from None
         raise
     node_id, saved = task.node_id, task.status.saved
     assert node_id is not None, "a completed task has a node"
@@ -406,14 +366,7 @@ async def finish_restore(context: Context, key: VolumeKey, request: BackupSelect
         expected = request.selected_snapshot if request.selection.names(saved[-1].id) else None
         # Prefer the listed snapshot, so that the time and sizes match those that `volume backups` shows.
         return RestoredSnapshot(node_id, expected or saved[-1], task.status.error)
-    # The job restored the wrong snapshot, which happens only on a node with an older release. Remove the volume. That
-    # is safe because such a node never restores over existing data, so this job created the volume.
-    await wait_for_volume(context, key, node_id)
-    await remove_when_unused(
-        context, lambda: context.client.volumes.remove_local(get_volume_reference_names(key)[1], node_id)
-    )
-    await context.client.services.remove(job.id)
-    raise _WrongSnapshot(f"cannot restore {request.selection}: the repository has no such backup")
+    raise FailedPrecondition(f"job {job.name} did not restore {request.selection}")
 
 
 async def list_reported_volume_copies(context: Context, key: VolumeKey) -> list[LocalVolume]:

@@ -22,7 +22,6 @@ from itertools import product
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmbus.features.volume_backups.records import RESTORE_TEST_JOB_LABEL, RESTORE_TEST_LABEL
@@ -299,7 +298,7 @@ def _build_test_constraints(service: Service, nodes: Sequence[Node]) -> tuple[st
 
 
 def _find_node_problem(task: specs.TaskSpec, node: Node) -> str:
-    description, container = node.description, task.container
+    description = node.description
     architectures = {normalize_architecture(each.architecture) for each in task.placement.platforms} or {""}
     if task.driver not in description.drivers:
         return f"has no {task.driver} driver"
@@ -307,10 +306,6 @@ def _find_node_problem(task: specs.TaskSpec, node: Node) -> str:
         return "has another architecture"
     if is_confined(task) and not has_capability(node, NodeCapability.CONFINEMENT):
         return "cannot confine native processes"
-    # An earlier release can run only a container whose settings and files cannot contain templates.
-    may_have_templates = container.secrets or container.configs or b"{{" in msgspec.json.encode(container)
-    if not has_capability(node, NodeCapability.RESTORE_TESTS) and (task.driver not in CONTAINED or may_have_templates):
-        return "runs an earlier version, which cannot give the copy the service's volume names; upgrade the node"
     return ""
 
 
@@ -361,7 +356,7 @@ class _RestoreTest:
         started_at = self._clock.monotonic()
         try:
             self._node, snapshot, _ = await restore.finish_restore(self._context, self._key, request, self._job)
-        except (restore.NodeTooOld, restore.AmbiguousSelection):
+        except restore.AmbiguousSelection:
             raise
         except FailedPrecondition:
             self.has_backup_failed = TaskState.FAILED in await self._list_task_states(self._job)

@@ -38,12 +38,7 @@ def _add_send_arguments(parser: CommandParser) -> None:
     add_boolean_flag(
         parser, "--last", help="send the final changes, after the tasks that write to the volume have stopped"
     )
-    add_boolean_flag(
-        parser,
-        "--verify",
-        help="require a version that verifies the copy; this version always does, and versions that "
-        "can't reject the flag",
-    )
+    add_boolean_flag(parser, "--verify", help=argparse.SUPPRESS)  # Version 0.5.0 passes it. Every copy is verified.
     parser.add_argument("port", type=int, metavar="PORT", help="port on 127.0.0.1 that forwards to the receiver")
 
 

@@ -17,7 +17,7 @@
 The receiver can send Refused instead of Ready. After the Offer, both sides send Present as a heartbeat.
 
 Greeting, Answer, Offer, and Refused must stay readable by every release, so that peers with different protocol versions
-fail with a clear error. Version 1 doesn't verify the copy on disk and omits some file types, so it is rejected.
+fail with a clear error.
 """
 
 from __future__ import annotations
@@ -255,6 +255,4 @@ def find_changed_blocks(old_sums: bytes, chunk: Chunk, file_size: int) -> Iterat
 
 def format_version_mismatch(peer: str, version: int) -> str:
     """Return the error message for a peer with another protocol version."""
-    if version > VERSION:
-        return f"the {peer} node runs a newer version with a different move protocol: upgrade both nodes, then retry"
-    return f"the {peer} node runs an older version that cannot verify a moved volume: upgrade that node, then retry"
+    return f"the {peer} node has move protocol {version} instead of {VERSION}: upgrade both nodes, then retry"

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.volume_moves.workflows.mover import READY_TIMEOUT_S, VolumeMover
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unavailable, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import VolumeMovePlan, VolumeMoveRequest
 from swarmbus.kit.model.objects import Node, Task
@@ -83,7 +83,7 @@ async def run_move(
     if entry.volume.node_id == target.id:
         return MoveResult(volume=key, node=target.name)
     request = VolumeMoveRequest(volume=key, node_id=target.id)
-    plan = await _request_plan(context, request)
+    plan = await context.client.volumes.plan_move(request)
     source = await context.client.nodes.get(plan.volumes[0].node_id)
     is_drained = source.spec.availability is Availability.DRAIN
     if before and is_drained:
@@ -132,7 +132,7 @@ async def _copy_and_switch(
     name, keys = request.volume.name, {mover.key for mover in movers}
 
     async def check_plan() -> VolumeMovePlan:
-        plan = await _request_plan(context, request)
+        plan = await context.client.volumes.plan_move(request)
         if any(get_volume_key(each.held) not in keys for each in plan.volumes):
             raise FailedPrecondition(f"the services of {name} mount another volume now: run the command again")
         return plan
@@ -154,15 +154,6 @@ async def _copy_and_switch(
         for mover in movers:
             await mover.finish_move(movers, check_plan)
     return tasks, started_at
-
-
-async def _request_plan(context: Context, request: VolumeMoveRequest) -> VolumeMovePlan:
-    try:
-        return await context.client.volumes.plan_move(request)
-    except Unimplemented:
-        raise FailedPrecondition(
-            "the leader runs an older version that cannot check a move: upgrade the managers, or use their swarmctl"
-        ) from None
 
 
 def _announce_move(context: Context, plan: VolumeMovePlan, source: Node, target: Node) -> None:
@@ -271,7 +262,7 @@ async def move_volumes_off(context: Context, refs: Iterable[str], on_moved: Call
             if not requests:
                 return
             # Before the first move, check every volume, so that a drain that can't finish stops no service.
-            plans = [await _request_plan(context, each) for each in (requests[:1] if number else requests)]
+            plans = [await context.client.volumes.plan_move(each) for each in (requests[:1] if number else requests)]
             target = await context.client.nodes.get(plans[0].node_id)
             await _check_no_copy_is_replaced(context, plans[0], target)
             result = await run_move(context, get_volume_reference_names(requests[0].volume)[1], target)

@@ -47,12 +47,6 @@ from swarmbus.operations.system_services import (
 )
 
 PORT: Final = specs.PortConfig(name="move", target_port=4270, ingress=specs.IngressConfig(addresses=(LOOPBACK,)))
-VERIFIED_SEND: Final = (*SEND, "--verify")
-"""The sender's command.
-
-A release that is too old to verify a move rejects ``--verify`` and exits with a usage error.
-"""
-USAGE_EXIT_CODE: Final = 2
 READY_TIMEOUT_S: Final = 60.0
 CHECK_INTERVAL_S: Final = 0.2
 REPORT_INTERVAL_S: Final = 30.0
@@ -161,7 +155,7 @@ class VolumeMover:
     async def copy_while_running(self, before: str) -> str:
         """Copy the volume while its tasks run, and return a summary. Raises FailedPrecondition if the copy fails."""
         copied = specs.VolumeCopy(name=self.key.name, engine=self.key.engine, before=before, moves_to=self._target.id)
-        spec = self._build_service_spec("-copy", (*VERIFIED_SEND, str(self._port)), copied)
+        spec = self._build_service_spec("-copy", (*SEND, str(self._port)), copied)
         service = await _await_despite_cancel(self._create_service(replace(spec, mode=specs.ReplicatedJob())))
         output = ""
 
@@ -186,7 +180,7 @@ class VolumeMover:
     async def start_final_copy(self) -> None:
         """Create the job that copies the remaining data. The leader stops the tasks when each volume has such a job."""
         copied = specs.VolumeCopy(name=self.key.name, engine=self.key.engine, stop=True, moves_to=self._target.id)
-        spec = self._build_service_spec("", (*VERIFIED_SEND, "--last", str(self._port)), copied)
+        spec = self._build_service_spec("", (*SEND, "--last", str(self._port)), copied)
         receiver = specs.Dependency(service=self._services[0].name)
         await _await_despite_cancel(
             self._create_service(replace(spec, mode=specs.ReplicatedJob(), depends_on=(receiver,)))
@@ -238,11 +232,6 @@ class VolumeMover:
         if failed is not None:
             # Check the nodes first, because a node that is down explains the failure better than the task's error does.
             await self._require_nodes_up()
-            if failed.status.exit_code == USAGE_EXIT_CODE:
-                raise FailedPrecondition(
-                    f"node {self._source.name} runs an older version that cannot verify a moved volume:"
-                    " upgrade that node, then retry"
-                )
             output = await client.last_log_lines(failed.id)
             hint = await self._suggest_pin() if failed.status.state is TaskState.REJECTED else ""
             reasons = dict.fromkeys(filter(None, (*output[-1:], failed.status.error, hint)))

@@ -12,7 +12,6 @@ import msgspec
 
 from swarmbus.features.databases.core.member_config import WAL_LIMIT_FILE, get_member_role
 from swarmbus.features.databases.core.member_names import MEMBER_NAMES
-from swarmbus.features.databases.core.member_record import MemberNote
 from swarmbus.features.databases.core.member_volumes import (
     CAUGHT_UP_BYTES,
     STALLED_S,
@@ -226,11 +225,9 @@ class Monitor:
             set_up_roles(task, admin)
             self._has_set_up_roles, self._setup_warnings = True, None
         if state is not None:
-            notes = {slot: note for slot, note in state.notes.items() if slot != task.slot}
             if seed is not None:
-                self._advance_seed(admin, seed, tuple(notes.values()))
-            is_strict = seed is None or self._alone_until_lsn > 0
-            verifiers = {slot: note.verifier for slot, note in notes.items() if is_strict or note.can_follow_seed}
+                self._advance_seed(admin, seed)
+            verifiers = {slot: note.verifier for slot, note in state.notes.items()}
             set_up_member_roles(admin, {**verifiers, task.slot: task.verifier})
         if self._setup_warnings is None and not (self._setup and self._setup.is_alive()):
             # Rebuilding indexes can take hours.
@@ -245,7 +242,7 @@ class Monitor:
         if self._setup_warnings is not None:
             task.set_ready(is_ready=True)
 
-    def _advance_seed(self, admin: Connection, marker: Marker, notes: tuple[MemberNote, ...]) -> None:
+    def _advance_seed(self, admin: Connection, marker: Marker) -> None:
         requires_standby, _, flushed_lsn, standby_lsn = admin.execute(_COMMITS_QUERY).rows[0]
         state = SeedState(
             commits_alone=marker.commits_alone,
@@ -253,7 +250,6 @@ class Monitor:
             flushed_lsn=int(flushed_lsn),
             standby_lsn=int(standby_lsn or 0),
             alone_until_lsn=self._alone_until_lsn,
-            notes=notes,
         )
         match choose_seed_step(state):
             case SeedStep.REQUIRE_STANDBY:

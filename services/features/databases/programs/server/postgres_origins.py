@@ -50,7 +50,7 @@ _NEW_DATABASE_BYTES: Final = 192 * MIB
 """The space for an empty data directory and its first WAL."""
 _BUILTIN_LOCALE: Final = ("--locale-provider=builtin", "--builtin-locale=C.UTF-8")
 _BUILTIN_LOCALE_SINCE: Final = 17
-"""Earlier versions use the locale C, whose sort order is the same and never changes either."""
+"""Before that, PostgreSQL uses the locale C, whose sort order is the same and never changes either."""
 _PATRONI_FILES: Final = ("patroni.dynamic.json", "postgresql.base.conf", "*.conf.backup")
 """The files in a member's data directory from which Patroni would restore that member's settings."""
 _UNSYNCED: Final = {**PRIVATE, "fsync": "off"}
