@@ -27,7 +27,8 @@ from swarmbus.kit.messages.control import VERSION, WHOAMI, CallerInfo, VersionRe
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import Identity
 from swarmbus.kit.messages.store import RaftStatus
-from swarmbus.kit.messages.task_reports import TASK_REPORTS
+from swarmbus.kit.messages.stored_operations import LIST_OPERATIONS, OperationList
+from swarmbus.kit.messages.task_reports import TASK_REPORTS, TaskReportsReply
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import Op, TxResult
@@ -143,8 +144,10 @@ def methods_of(
     swarm.on_events.append(publish_changes)
     requests = RequestProcessor(table, runtime, store, swarm.state, reads, _Leader(swarm, raft))
     ControlApi(requests, watches).serve()
-    if reports is not None:
-        requests.list(TASK_REPORTS, lambda request: reports.query(request, swarm.now))
+    requests.list(
+        TASK_REPORTS, lambda request: [TaskReportsReply()] if reports is None else reports.query(request, swarm.now)
+    )
+    requests.read(LIST_OPERATIONS, lambda _: OperationList())
     return table
 
 
