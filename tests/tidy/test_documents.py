@@ -40,7 +40,6 @@ def test_output_on_page_satisfies_its_hidden_assertions(path: Path) -> None:
 
 def test_every_process_has_readme() -> None:
     processes = sorted(path.parent for path in (ROOT / "services").glob("*/__main__.py"))
-    processes.remove(ROOT / "services" / "alerts")  # It only starts the feature of the same name.
     processes += (path.parent for path in (ROOT / "services" / "features").glob("*/__main__.py"))
     assert processes
     missing = [process.name for process in processes if not (process / "README.md").is_file()]

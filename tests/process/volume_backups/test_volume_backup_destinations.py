@@ -172,7 +172,7 @@ def test_docker_volume_is_backed_up_tested_and_restored(tmp_path: Path) -> None:
         hooks = ("--before", "echo dumped > /data/dump", "--after", "rm /data/dump")
         assert "backed up" in run_volume_command(node, "backup", "data", "--to", f"n1:{tmp_path}/backups", *hooks)
         output = run_volume_command(
-            node, "drill", "data", "--check", "grep dumped /data/dump && test $(grep -c order /data/orders) = 2"
+            node, "test-restore", "data", "--check", "grep dumped /data/dump && test $(grep -c order /data/orders) = 2"
         )
         assert "the check passed" in output
         run_volume_command(node, "restore", "data", "--as", "data-2")

@@ -309,7 +309,7 @@ def test_restore_rejects_name_that_matches_both_docker_volume_and_native_volume(
         "restore data --as copy --at yesterday",
         "restore data --as ''",
         "restore data --secret A=one",
-        "drill data --at 3",
+        "test-restore data --at 3",
     ],
 )
 def test_restore_rejects_invalid_flags_before_creating_job(served: ServedSocket, capsys: Text, command: str) -> None:
