@@ -6,7 +6,7 @@ It records the last step later, because 0.5.0 can't store that number, and so ca
 Invariants:
 
 - A service and its templates change in one transaction, so no leader finds its tasks outdated.
-- A failed write delays only the migration, and not the term.
+- A failed step or write delays only the migration, and not the term.
 """
 
 from __future__ import annotations
@@ -41,7 +41,13 @@ class StoreMigration(Controller):
 
     async def convert(self) -> None:
         """Apply the pending steps to all objects."""
-        self._is_converted = await self._write(plan_migration(self._requests.state))
+        self._is_converted = False
+        try:
+            transactions = plan_migration(self._requests.state)
+        except Exception as error:  # noqa: BLE001 - a bug in a step would otherwise stop every leader in turn
+            self._log.crash("a migration step crashed", error)
+        else:
+            self._is_converted = await self._write(transactions)
 
     async def run_as_leader(self) -> None:
         state, checks = self._requests.state, 0
@@ -56,7 +62,7 @@ class StoreMigration(Controller):
                 await self._write([[build_update_op(replace(find_cluster(state, ""), migrated=len(steps.STEPS)))]])
 
     async def _write(self, transactions: list[list[Op]]) -> bool:
-        """Return whether all transactions were stored. One that is rejected doesn't hold back the others."""
+        """Return whether all transactions were stored. A rejected write holds back no other."""
         results: list[bool] = []
         for start in range(0, len(transactions), CONCURRENT_WRITES_MAX):
             batch = await asyncio.gather(*map(self._commit, transactions[start : start + CONCURRENT_WRITES_MAX]))

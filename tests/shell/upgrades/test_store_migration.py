@@ -113,6 +113,22 @@ def test_rejected_write_holds_back_only_the_record(tmp_path: Path, monkeypatch: 
     assert (store.state.configs[config.id].spec.data, store.state.cluster.migrated) == (b"x", 0)
 
 
+def test_crashing_step_leaves_data_and_leader_intact(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    crashes: list[BaseException] = []
+    monkeypatch.setattr(steps, "STEPS", (*steps.STEPS, steps.StoreStep(lambda stored: stored.spec and stored)))
+    monkeypatch.setattr(migration.Log, "crash", lambda _self, _message, error: crashes.append(error))
+    store = OneMemberStore("manager", build_state(CLUSTER))
+
+    async def scenario() -> None:
+        async with house(tmp_path, store=store) as swarm:
+            await wait_for_leader(swarm)
+            await eventually(lambda: len(crashes) > 1)
+
+    run_async(scenario())
+    assert isinstance(crashes[0], AttributeError)  # A template has no field `spec`.
+    assert (list_images(store.state), store.state.cluster.migrated) == (["old", "old"], 0)
+
+
 def test_service_and_its_templates_change_in_one_transaction_and_only_once() -> None:
     state = build_state(CLUSTER)
     (ops,) = migration.plan_migration(state)
