@@ -4,7 +4,8 @@
 
 - A ``StoreStep`` is a pure function from one object to its current form. The leader applies it in transactions, and a
   restore or a recovery applies it to each object of the backup.
-- A ``DiskStep`` changes a state directory when its node starts. Each of its writes is atomic.
+- A ``DiskStep`` changes a state directory when its node starts. Each of its writes is atomic. If it raises OSError, the
+  node starts anyway, and the step runs again at the next start.
 
 Invariants:
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmbus.kit.model.objects import Object
+from swarmbus.migrations import image_records, image_stores, task_access
 from swarmbus.migrations.declared_tasks import declare_tasks
 
 
@@ -20,7 +21,12 @@ class DiskStep(NamedTuple):
     """Takes the state directory."""
 
 
-STEPS: Final[tuple[StoreStep | DiskStep, ...]] = (StoreStep(declare_tasks),)
+STEPS: Final[tuple[StoreStep | DiskStep, ...]] = (
+    StoreStep(declare_tasks),
+    DiskStep(task_access.upgrade),
+    DiskStep(image_records.upgrade),
+    DiskStep(image_stores.upgrade),
+)
 
 
 def upgrade_object(stored: Object, done: int = 0) -> Object:

@@ -20,7 +20,6 @@ def main(engines: int, nodes: int, others: int | None = None) -> None:
     from swarmbus.kit.runtime import clock, heap  # noqa: PLC0415
 
     heap.share_heap_between_threads()
-    store.mark_server(Path.cwd())
     if others is None:
         server.serve_stacks(stack_store.locate_store(), clock.SystemClock(), engines=engines, nodes=nodes)
     else:

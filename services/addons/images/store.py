@@ -306,17 +306,6 @@ def lock_directory(root: Path, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[No
         os.close(descriptor)
 
 
-def mark_server(work_dir: Path) -> None:
-    """Show the agent, until this process exits, that a task's server evicts no blobs."""
-    fcntl.flock(os.open(work_dir, os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_SH)
-
-
-def is_server_marked(work_dir: Path) -> bool:
-    with suppress(TimeoutError), lock_directory(work_dir, 0.0):
-        return False
-    return True
-
-
 def store_for_task(work_dir: Path) -> BlobStore:
     """Return the node's blob store, given the working directory of a task of the ``images`` service.
 

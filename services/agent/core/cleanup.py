@@ -62,7 +62,8 @@ def plan_cache_removals(
     """Select what to remove from a cache that has the directories ``names``, of which tasks use ``used``.
 
     ``records`` has the directories of each image, and ``retained`` has the keys of those that must stay. A directory
-    without a record is from an earlier version, and may speed up a rollback. Only an urgent cleanup removes it.
+    without a record, such as one that a full disk had no space for, may speed up a rollback. Only an urgent cleanup
+    removes it.
     """
     if not retention.is_known:
         return CacheRemovals()

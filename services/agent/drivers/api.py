@@ -138,8 +138,6 @@ class DriverContext:
     """Returns whether an operator may have chosen a task's registry, which then must not be loopback or link-local."""
     is_task_finished: Callable[[TaskId], bool] = lambda _: False
     """Returns whether the agent has recorded a task's final state. Such a task must never run again."""
-    find_task_image: Callable[[TaskId], str] = lambda _: ""
-    """Returns the image of a task on this node, even a finished one, or an empty string."""
     free_space: Callable[[], Awaitable[None]] = _free_nothing
     """Runs an urgent cleanup of the whole node, including this driver. Call it and retry before raising NoSpace."""
     clock: Clock

@@ -25,7 +25,7 @@ from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.shell.host_facts import read_host_facts
 from swarmbus.agent.shell.host_firewall import HostFirewallMonitor
 from swarmbus.agent.shell.host_records import HostRecords
-from swarmbus.agent.shell.image_copies import ImageCopier, find_evicting_stores
+from swarmbus.agent.shell.image_copies import ImageCopier
 from swarmbus.agent.shell.image_stores import ImageStores
 from swarmbus.agent.shell.lease_client import LeaseClient
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
@@ -287,9 +287,6 @@ class AgentApp(DeferredReadinessMixin):
 
     async def serve(self) -> None:
         """Maintain a session with the leader, and keep the tasks running."""
-        evicting = find_evicting_stores(self._settings.state_dir / "worker", self.tasks.entries.values())
-        for entry in evicting:
-            self.tasks.restart(entry, "the image store runs an earlier version")
         work = [
             self._owner.spawn("session", self._session.run()),
             self._owner.spawn("facts", self._watch_role_and_certificate()),
@@ -307,7 +304,7 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
             self._owner.spawn("kept files", self.tasks.files.run()),
-            self._owner.spawn("image copies", self._image_copier.run(evicting)),
+            self._owner.spawn("image copies", self._image_copier.run()),
             self._owner.spawn("image stores", self._image_stores.serve()),
             self._owner.spawn("image verification", self._image_stores.verify_periodically()),
         ]
@@ -408,7 +405,6 @@ class AgentApp(DeferredReadinessMixin):
             find_task_logins=lambda task_id: self.tasks.find_logins(task_id),  # noqa: PLW0108 - tasks is set later
             checks_task_registry=lambda task_id: self.tasks.checks_registry(task_id),  # noqa: PLW0108 - tasks is set later
             is_task_finished=lambda task_id: self.tasks.is_finished(task_id),  # noqa: PLW0108 - tasks is set later
-            find_task_image=lambda task_id: self.tasks.find_image(task_id),  # noqa: PLW0108 - tasks is set later
             free_space=lambda: self._collector.free_space(),  # noqa: PLW0108 - the collector is created later
             node_id=facts.node_id,
             cluster_id=facts.cluster_id,

@@ -85,10 +85,8 @@ class BlobFiles:
         """Remove the files of interrupted transfers, and the directories of stacks without blobs."""
         for stack, directory in self._list_directories():
             BlobStore(directory).remove_stale_temp_files()
-            is_idle = stack and directory.stat().st_mtime < SystemClock().wall() - ABANDONED_AFTER_S
-            if is_idle and set(os.listdir(directory)) <= {".uploaded"}:  # Version 0.4.0 wrote that file.
-                with suppress(OSError):
-                    (directory / ".uploaded").unlink(missing_ok=True)
+            if stack and directory.stat().st_mtime < SystemClock().wall() - ABANDONED_AFTER_S:
+                with suppress(OSError):  # The directory isn't empty.
                     directory.rmdir()
 
     def remove_if_corrupt(self, key: str) -> bool:

@@ -36,10 +36,8 @@ class DowntimeRecorder:
         with suppress(OSError, ValueError, msgspec.DecodeError):
             record, now = msgspec.json.decode(self._file.read_bytes(), type=_Record), int(clock.wall())
             self.last = record.downtime
-            # After a downgrade, an agent ran without updating the record.
-            is_outdated = host.last_start_mtime > self._file.stat().st_mtime
             gap_min_s = DOWNTIME_MIN_S + (0 if record.has_stopped else RECORD_INTERVAL_S)
-            if 0 < record.seen_at <= now - gap_min_s and not is_outdated:
+            if 0 < record.seen_at <= now - gap_min_s:
                 self.last = Downtime(since=record.seen_at, until=now, has_rebooted=host.has_rebooted)
                 Log("agent").info("node was off", downtime=format_downtime(self.last))
 

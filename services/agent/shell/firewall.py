@@ -44,7 +44,7 @@ def read_firewall_problem(worker_dir: Path) -> str:
     """Return the problem that a running agent recorded. Its privileges can differ from those of this process."""
     with suppress(OSError):
         return (worker_dir / _PROBLEM_FILE).read_text()
-    return "the running agent has not reported its firewall, so it may be from an earlier version"
+    return "the running agent has not reported its firewall"
 
 
 async def remove_firewall(node_id: str) -> None:

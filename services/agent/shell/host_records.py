@@ -21,13 +21,10 @@ class HostRecords:
         """The Docker engine that last responded on this node."""
         self.has_rebooted = False
         """Whether the host has restarted since the previous agent process started."""
-        self.last_start_mtime = 0.0
-        """When the previous agent process started, by the file system's clock."""
         with suppress(OSError, ValueError, msgspec.DecodeError):
             self.engine = msgspec.json.decode(self._engine_file.read_bytes(), type=EngineDescription)
         with suppress(OSError, ValueError, msgspec.DecodeError):
             self.has_rebooted = msgspec.json.decode(self._boot_file.read_bytes(), type=str) != boot_id()
-            self.last_start_mtime = self._boot_file.stat().st_mtime
 
     def record_boot(self) -> None:
         with suppress(OSError):

@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
-from pathlib import Path
 from typing import Final
 
-from swarmbus.addons.images.store import is_server_marked
 from swarmbus.agent.core.blob_cleanup import list_missing_parts
 from swarmbus.agent.shell.image_stores import ImageStores
-from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.shell.needed_images import NeededImages
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.messages.needed_images import ImageReport, NeededImageList
 from swarmbus.kit.messages.session import HeartbeatReply
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.syntax.image_names import encode_stack_name, get_store_key, parse_registry_host
-from swarmbus.kit.model.workloads.system_tasks import ImageStore, StackImageStore, classify_system_task
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -84,13 +79,11 @@ class ImageCopier:
             self._leader_list_id, self._fetch = "", ()
             self._needed.set(None)
 
-    async def run(self, evicting: Sequence[ManagedTask] = ()) -> None:
-        """Make the requested copies, but none until the ``evicting`` stores have stopped."""
+    async def run(self) -> None:
+        """Make the requested copies."""
         while True:
             await self._has_fetches.wait()
             self._has_fetches.clear()
-            if any(each.controller is not None and not each.machine.status.state.terminal for each in evicting):
-                continue  # The next heartbeat repeats the request.
             for image in self._fetch:
                 key = get_store_key(image)
                 if image in self._fetch and key not in self._stores.held and key not in self._list_declined():
@@ -132,16 +125,3 @@ async def _request_blob(image: str, kind: str, key: str) -> None:
             start += chunk[: 1000 - len(start)]
     if start.split()[1:2] != [b"200"]:
         raise ValueError(start.rpartition(b"\r\n\r\n")[2].decode(errors="replace") or "the store didn't respond")
-
-
-def find_evicting_stores(worker_dir: Path, adopted: Iterable[ManagedTask]) -> list[ManagedTask]:
-    """Return the store tasks that still run version 0.4.0, which evicts needed blobs to fit an incoming one."""
-    found = []
-    for entry in adopted:
-        state = entry.machine.status.state
-        is_running = state is TaskState.RUNNING or (state is TaskState.STARTING and entry.was_running)
-        if is_running and isinstance(classify_system_task(entry.spec.task), ImageStore | StackImageStore):
-            with suppress(OSError):  # The task has been removed.
-                if not is_server_marked(worker_dir / "process" / entry.task.id / "work"):
-                    found.append(entry)
-    return found

@@ -18,7 +18,7 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.reconnect import SharedConnection
 from swarmbus.kit.bus.session import DIAL_TIMEOUT_S
-from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unavailable, Unimplemented
+from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unavailable
 from swarmbus.kit.messages.leases import USE_LEASE, TaskLeaseReply, TaskLeaseRequest
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import ManagerPeer
@@ -65,8 +65,6 @@ class LeaseClient:
                 )
             except (TimeoutError, DeadlineExceeded):
                 attempt_s, problem, may_have_run = attempt_s * 2, "timed out", is_sent
-            except Unimplemented:
-                problem, may_have_run = "a manager runs an earlier version, which has no leases", False
             except SwarmError as error:
                 if is_sent and not isinstance(error, Unavailable):
                     raise

@@ -552,9 +552,6 @@ class _SessionAttempt:
             request = messages.UpdateDescription(session_id=session_id, description=description, number=number)
             try:
                 await self._connection.call(messages.UPDATE_DESCRIPTION, request, timeout_s=REPORT_TIMEOUT_S)
-            except errors.Unimplemented:  # Up to 0.4.0, a leader accepts a description only in a registration.
-                self._enqueue_event(SessionLost("node description changed", immediately=True))
-                return
             except errors.DeadlineExceeded:
                 stored = None
             else:

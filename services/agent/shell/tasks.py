@@ -169,11 +169,6 @@ class TaskRunner:
                 self._dispatch_task_event(entry, StartManagingTask())
         self._log.info("resumed managing stored tasks after agent start", tasks=len(stored), orphans=len(self._orphans))
 
-    def restart(self, entry: ManagedTask, reason: str) -> None:
-        """Shut down a task, so that the leader replaces it without counting a failure."""
-        self._log.info("restarting task", task=entry.task.id, reason=reason)
-        self._dispatch_task_event(entry, DesiredStateChanged(TaskState.SHUTDOWN))
-
     async def release(self, driver: str) -> None:
         """Stop using a driver that is being unloaded. Its tasks keep running, and wait for it to be loaded again."""
         for entry in [entry for entry in self.entries.values() if entry.spec.task.driver == driver]:
@@ -248,11 +243,7 @@ class TaskRunner:
 
     def get_images_in_use(self) -> set[str]:
         """Return the images of unfinished tasks."""
-        return {self.find_image(task_id) for task_id in self.entries if not self.is_finished(task_id)}
-
-    def find_image(self, task_id: TaskId) -> str:
-        entry = self.entries.get(task_id)
-        return "" if entry is None else entry.spec.task.container.image
+        return {x.spec.task.container.image for x in self.entries.values() if not x.machine.status.state.terminal}
 
     def get_cluster_volumes_in_use(self) -> set[VolumeId]:
         """Return the cluster volumes that have been passed to unfinished tasks."""

@@ -67,10 +67,7 @@ class TaskSpec(NamedTuple):
     The file has the same format as ``/proc/<pid>/environ``.
     """
     background: bool = False
-    """Whether the task gets the lowest CPU and I/O weights, and fails to start unless all of its limits are enforced.
-
-    An earlier taskd rejects the field, as it does every unknown one.
-    """
+    """Whether the task gets the lowest CPU and I/O weights, and fails to start unless all of its limits are enforced."""
 
 
 class Exit(NamedTuple):
@@ -166,7 +163,7 @@ def validate_task_id(task_id: object) -> str:
 def filter_known_fields(record: type[NamedTuple], value: object) -> Json:
     """Return a JSON object without the fields that ``record`` doesn't define.
 
-    A later release may have written such fields before the node was downgraded.
+    The next release may have written such fields before its upgrade failed, and the node returned to this one.
     """
     return {name: each for name, each in _require_json_object(value).items() if name in record._fields}
 

@@ -178,7 +178,8 @@ def make_directory(path: Path, *, mode: int = 0o700) -> None:
     for missing in reversed([parent for parent in path.parents if not parent.exists()]):
         missing.mkdir(mode=0o755, exist_ok=True)
     path.mkdir(exist_ok=True)
-    path.chmod(mode | 0o010 if is_task_group(path.stat().st_gid) else mode)
+    found = path.stat()
+    path.chmod(mode | 0o010 | (found.st_mode & 0o001) if is_task_group(found.st_gid) else mode)
 
 
 class FileLock:

@@ -28,9 +28,9 @@ class _StoredManagerPeer(msgspec.Struct, frozen=True, kw_only=True):
 class _StateFile(msgspec.Struct, frozen=True, kw_only=True):
     managers: tuple[_StoredManagerPeer, ...] = ()
     mesh_port: int = 0
-    """The default port for connections from other nodes' gateways.
+    """The default port for connections from other nodes' gateways, or 0 for any free port.
 
-    It is 0 on nodes that were created by release 0.1.0, which selects any free port.
+    It never changes, because a service may publish any other port.
     """
 
 
@@ -51,7 +51,7 @@ def load_managers(path: Path) -> tuple[ManagerPeer, ...]:
 
 
 def default_mesh_port(settings: NodeSettings) -> int:
-    """Return a node's default mesh port, which is the default of the release that created the node."""
+    """Return a node's default mesh port, which is stored when the node is created."""
     if not settings.has_joined_cluster:
         return MESH_PORT
     try:

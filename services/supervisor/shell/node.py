@@ -76,6 +76,7 @@ from swarmbus.supervisor.shell.host_shutdown import tasks_keep_running
 from swarmbus.supervisor.shell.known_managers import default_mesh_port, load_managers, save_managers
 from swarmbus.supervisor.shell.layout import Layout
 from swarmbus.supervisor.shell.metrics_server import MetricsServer
+from swarmbus.supervisor.shell.migration import migrate_state_directory
 from swarmbus.supervisor.shell.node_facts import NodeFacts, build_bootstrap_options, get_certificate_role
 from swarmbus.supervisor.shell.orphans import ChildProcessFileLock
 from swarmbus.supervisor.shell.stored_options import load_options, save_options
@@ -346,6 +347,7 @@ class Node:
             await self._record_unit()
         save_engine_address(self._settings)
         await self._children_lock.acquire()
+        migrate_state_directory(self._layout.state_dir)
         await self._copy_release_to_state_dir()
         self._socket_store.open(self._layout.run_dir / "keeper.sock")
         await self._api.open(self._bus, self._settings.supervisor_socket)

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.addons.images.stack_store import StackBlobStore
-from swarmbus.addons.images.store import is_server_marked, store_for_task
+from swarmbus.addons.images.store import store_for_task
 from swarmbus.addons.loopback_server import USER
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET
 from tests.support.hosts.ports import free_port
@@ -101,6 +101,5 @@ def test_stack_image_registry_runs_without_commands_or_client(tmp_path: Path) ->
     digest = store.put([CONTENT])
     unused = ("asyncio", "ssl", "swarmbus.cli", "swarmbus.client", "swarmbus.kit.model.specs")
     with unprivileged_server(work, port, "image", "serve-stacks", port, peer_port, unused=unused):
-        assert is_server_marked(work)
         assert request(port, "GET", f"/v2/shop/web/blobs/{digest}") == 200
         assert request(peer_port, "GET", f"/v2/blog/web/blobs/{digest}") == 404

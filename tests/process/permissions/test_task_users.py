@@ -21,6 +21,7 @@ from swarmbus.kit.model.states import MountType
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.host.system_commands import run_program
 from swarmbus.supervisor.shell.layout import Layout
+from swarmbus.supervisor.shell.migration import migrate_state_directory
 from tests.support.components.process_tasks import NODE, ProcessDriverHarness, bundle_of, logged, run, text_of
 from tests.support.oracles.file_access import NOBODY, list_accessible_paths
 
@@ -57,6 +58,7 @@ async def output(shop: ProcessDriverHarness, name: str, script: str, **fields) -
 def claim(state_dir: Path) -> None:
     layout = Layout(state_dir)
     layout.claim()
+    migrate_state_directory(state_dir)
     layout.release()
 
 

@@ -15,12 +15,13 @@ import pytest
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.agent.drivers.isolation import sandbox
 from swarmbus.agent.drivers.isolation.process import IsolationSettings, choose_isolation
-from swarmbus.agent.drivers.process.volumes import adopt_root_files
+from swarmbus.agent.drivers.process.volumes import is_adoptable
 from swarmbus.kit.model.specs import ContainerSpec, Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
 from swarmbus.kit.runtime.host.system_commands import run_program
+from swarmbus.migrations import root_files
 from tests.support.components.process_tasks import NODE, ProcessDriverHarness, bundle_of, run, text_of
 from tests.support.running import run_async
 
@@ -116,9 +117,9 @@ def test_uploaded_application_adopts_own_volume_that_root_wrote(tmp_path: Path, 
         script("true", msgspec.structs.replace(own, read_only=True), image="shop:1"),
         script("true", own, image="shop:1", isolation="confined"),
     ):
-        adopt_root_files(bundle_of("t1", container), 7, {0: volume}, tmp_path / "records")
-        assert (volume / "uploads").stat().st_uid == 0, container
-    adopt_root_files(bundle_of("t1", script("true", own, image="shop:1")), 7, {0: volume}, tmp_path / "records")
+        assert not is_adoptable(bundle_of("t1", container), 0, volume), container
+    assert is_adoptable(bundle_of("t1", script("true", own, image="shop:1")), 0, volume)
+    root_files.upgrade(volume, 7, tmp_path)
     assert {each.lstat().st_uid for each in (volume, *volume.rglob("*"))} == {7}
     assert outside.stat().st_uid == 0
 

@@ -11,7 +11,7 @@ from swarmbus.agent.shell import app as agent_app
 from swarmbus.agent.shell import session as agent_session
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.sessions.node_status import NodeStatusLoop, NodeUpdate
-from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, Unimplemented
+from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.messages.session import UPDATE_DESCRIPTION, UpdateDescription
 from swarmbus.kit.model.objects import NodeDescription
@@ -44,18 +44,6 @@ def test_exec_continues_when_description_changes(tmp_path: Path, host: dict[str,
             assert len(dispatcher.registrations) == 1
             dispatcher.send_input(exec_id, ended=True)
             assert (await dispatcher.ended(exec_id)).exit_code == 0
-
-    run_async(scenario())
-
-
-def test_agent_registers_again_when_leader_lacks_description_updates(tmp_path: Path, host: dict[str, str]) -> None:
-    async def scenario() -> None:
-        async with one_agent(tmp_path, describe_interval_s=0.02) as (_, dispatcher):
-            dispatcher.description_error = Unimplemented("unknown method")
-            await eventually(lambda: dispatcher.beats)
-            host["hostname"] = "second"
-            await eventually(lambda: dispatcher.registrations[-1].description.hostname == "second")
-            assert dispatcher.registrations[-1].session_id == "session-1"
 
     run_async(scenario())
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from pathlib import Path
 
@@ -25,16 +24,6 @@ def start_agent(directory: Path, at: float, *, stops: bool = False) -> int:
 
 def test_downtime_ignores_quick_restarts_and_earlier_clock(tmp_path: Path) -> None:
     assert [start_agent(tmp_path, at) for at in (1000, 1030, 500, 4100, 4110)] == [0, 0, 0, 3600, 3600]
-
-
-@pytest.mark.parametrize("has_rebooted", [False, True])
-def test_time_under_earlier_version_is_not_downtime(tmp_path: Path, has_rebooted: bool) -> None:
-    start_agent(tmp_path, 1000)
-    os.utime(tmp_path / "last-seen.json", (1000, 1000))
-    HostRecords(tmp_path).record_boot()
-    if has_rebooted:
-        (tmp_path / "boot-id").write_text('"earlier"')
-    assert start_agent(tmp_path, 9000) == 0
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff" * 999], ids=["empty", "long"])

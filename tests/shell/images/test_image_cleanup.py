@@ -12,7 +12,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from swarmbus import service_spec
 from swarmbus.addons.images.archive import load_archive
 from swarmbus.addons.images.space_requests import SOCKET_DIRECTORY, AgentSocket, SpaceLimit, SpaceRequest
 from swarmbus.addons.images.stack_store import StackBlobStore
@@ -26,12 +25,10 @@ from swarmbus.agent.shell.needed_images import NeededImages
 from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument
 from swarmbus.kit.messages.needed_images import ImageInstructions, ImageReport, NeededImageList
 from swarmbus.kit.messages.session import HeartbeatReply
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.syntax.image_names import get_store_key
 from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, encode_manifest
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.operations.images.push import build_image_store_spec
 from tests.shell.images.test_stack_images import age, digest_of, pack, upload
 from tests.support.components.image_nodes import ImageNode, served
 from tests.support.running import run_async
@@ -239,16 +236,6 @@ def test_agent_copies_image_and_replaces_corrupt_blob(tmp_path: Path) -> None:
     assert source.for_nodes.server_address[0] == "127.0.0.1", "only a gateway may reach the store"
     with served(source.for_nodes, source.for_engine, local.for_nodes, local.for_engine):
         run(tmp_path, test)
-
-
-def test_only_store_of_earlier_version_is_restarted(tmp_path: Path) -> None:
-    entries = [Mock(task=Mock(id=name)) for name in ("old", "new", "user")]
-    for entry in entries:
-        entry.spec, entry.machine.status.state = build_image_store_spec(), TaskState.RUNNING
-        (tmp_path / "process" / entry.task.id / "work").mkdir(parents=True)
-    entries[-1].spec = service_spec("images", command=("true",))
-    with lock_directory(tmp_path / "process/new/work"):
-        assert image_copies.find_evicting_stores(tmp_path, entries) == entries[:1]
 
 
 def test_recent_uploads_may_exceed_cache_share() -> None:

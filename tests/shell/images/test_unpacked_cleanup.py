@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import shutil
 from collections.abc import Awaitable, Callable
@@ -16,10 +17,12 @@ from swarmbus.agent.drivers.api import NoSpace, Retention
 from swarmbus.agent.drivers.process.app_cache import AppCache
 from swarmbus.kit.model.specs import ContainerSpec
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.supervisor.shell.migration import migrate_state_directory
 from tests.support.components.image_nodes import ImageNode, served
 from tests.support.components.process_tasks import ProcessDriverHarness, bundle_of
 from tests.support.hosts.small_disk import SmallDisk, is_possible
 from tests.support.inputs.source_apps import pack_application, write_files
+from tests.support.inputs.stored_tasks import store_task
 from tests.support.running import run_async
 
 SIZE = 1 << 20
@@ -128,7 +131,13 @@ def test_task_starts_without_image_store_after_restart(tmp_path: Path, *, is_upg
         node.finished.add("old")
         await node.unload(politely=False)
         shutil.rmtree(node.registry.store.directory)
-        shutil.rmtree(node.programs / "images" if is_upgraded else node.state_dir / "worker/process/old")
+        if is_upgraded:
+            shutil.rmtree(node.programs / "images")
+            prepared = json.loads((node.state_dir / "worker/process/old/prepared.json").read_text())
+            store_task(node.state_dir, "old", ContainerSpec(image=image), **prepared | {"has_tasks_group": False})
+            migrate_state_directory(node.state_dir)
+        else:
+            shutil.rmtree(node.state_dir / "worker/process/old")
         await node.load()
         await node.driver.free_storage(replace(URGENT, current=frozenset({image})))
         assert (await node.prepare("new", image) / "page").read_text() == "a"

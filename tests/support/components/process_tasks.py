@@ -54,7 +54,6 @@ class ProcessDriverHarness:
                 state_dir=self.state_dir,
                 run_dir=self.state_dir / "run",
                 is_task_finished=self.finished.__contains__,
-                find_task_image=lambda task_id: self.images.get(task_id, ""),
                 free_space=lambda: self.driver.free_storage(Retention(is_known=True, is_urgent=True)),
                 clock=SystemClock(),
                 log=Log("test"),

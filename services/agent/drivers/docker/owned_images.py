@@ -1,7 +1,7 @@
 """Records the images that swarmbus put on the engine, and removes them when they are no longer needed.
 
 An image is owned if the engine didn't have its ID before this node pulled it, or if a deployment built it. Nothing
-shows who pulled any other image, including those of earlier releases and of other nodes on the same engine.
+shows who pulled any other image, including those of other nodes on the same engine.
 
 Invariants:
 

@@ -291,7 +291,7 @@ class DockerController:
     async def watch_health(self) -> bool:
         """Switch to the health check that Docker Engine runs, and return whether that succeeded.
 
-        Containers that earlier swarmbus releases created have no health check in the engine.
+        It fails if the engine has no check for the container, or considers it unhealthy.
         """
         container = await self._require_started_container()
         self._uses_engine_check = container.has_health_check and not container.unhealthy

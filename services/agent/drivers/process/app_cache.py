@@ -148,11 +148,6 @@ class AppCache(ImageCache):
         record = self._read_record(image)
         return None if record is None else _decode_record(record)
 
-    def adopt(self, image: str, trees: CachedAppDirectories) -> None:
-        """Record an image's existing trees, unless it has a record."""
-        if self.cached_directory_path(trees.app).exists() and self.find_unpacked(image) is None:
-            self._write_record(image, msgspec.json.encode(trees))
-
     def _get_record_path(self, image: str) -> Path:
         key = f"{self._architecture} {find_image_stack(image)} {split_image(image)[2]}"
         return self._records / f"{hashlib.sha256(key.encode()).hexdigest()}.json"

@@ -42,7 +42,6 @@ from swarmbus.agent.drivers.process.builds.task import BuildController, ProxiedC
 from swarmbus.agent.drivers.process.prepared_record import read_prepared_record
 from swarmbus.agent.drivers.process.spec import BUILD_OPTIONS, OPTIONS
 from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
-from swarmbus.agent.drivers.process.state_access import grant_earlier_tasks_access, grant_tasks_access
 from swarmbus.agent.drivers.process.storage import ProcessStorage
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient, has_tasks
 from swarmbus.agent.drivers.task_files import TaskFileStore
@@ -57,25 +56,6 @@ from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 FINGERPRINT_RETRY_S: Final = 5.0
 OCI: Final = "oci"
 """The name of the oci driver, whose tasks taskd also supervises."""
-
-
-def _refresh_state_access(context: DriverContext) -> None:
-    """Repair the permissions that an earlier version left, without taking a running task's files from it."""
-    worker_dir = context.state_dir / "worker"
-    restrict_volumes_directory(worker_dir / "volumes")
-    if not can_switch_users():
-        return
-    earlier: set[int] = set()
-    for work_dir in (worker_dir / ProcessDriver.name).glob("*/work"):
-        prepared, uid = read_prepared_record(work_dir.parent), work_dir.stat().st_uid
-        if uid == 0 or prepared is None or (prepared.isolation is not None and prepared.isolation.sandboxed):
-            continue
-        grant_tasks_access(work_dir, context.state_dir)
-        if not prepared.has_tasks_group and not (worker_dir / "tasks" / work_dir.parent.name / "exit.json").exists():
-            earlier.add(uid)
-    if not grant_earlier_tasks_access(earlier, context.state_dir):
-        hint = "restart the native processes that an earlier version started, and then restart the node"
-        context.log.warning("local users can traverse the state directory", hint=hint)
 
 
 class ProcessDriver:
@@ -95,7 +75,7 @@ class ProcessDriver:
             if prepared is not None:
                 ports.reserve(prepared.ports)
         if self.name == ProcessDriver.name:
-            _refresh_state_access(context)
+            restrict_volumes_directory(worker_dir / "volumes")
         no_sandbox = await sandbox.unavailable_reason()
         storage = ProcessStorage(context, no_sandbox)
         self._state = process_task.SharedDriverState(

@@ -27,7 +27,7 @@ from swarmbus.kit.runtime.files import sync_directory, write_atomic
 
 PARTIAL_PREFIX: Final = ".half-"
 UNRECORDED_RETENTION_S: Final = 7 * 86400.0
-"""How long after its last use version 0.4.0 retained a directory."""
+"""How long after its last use a directory stays if it has no record, for example because the disk was full."""
 
 
 class ImageCache(ABC):
@@ -46,7 +46,7 @@ class ImageCache(ABC):
         self._holds: Counter[str] = Counter()
         self._claims: dict[str, set[str]] = {}
         self._first_images: frozenset[str] | None = None
-        """The current images in the first list. A later image has no directory from version 0.4.0."""
+        """The current images in the first list. Only an earlier agent process can have lost a record."""
         self._unsaved: dict[Path, bytes] = {}
         """The records that a full disk had no space for. Each cleanup tries to write them."""
 

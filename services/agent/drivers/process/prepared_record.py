@@ -32,7 +32,7 @@ class PreparedTaskRecord(Value, frozen=True, kw_only=True):
     runtimes: dict[str, str] = {}
     """The name of each runtime's directory in the runtime cache, by the runtime's name."""
     has_tasks_group: bool = False
-    """False if version 0.4.0 or earlier prepared the task. See ``state_access.py``."""
+    """Always written as True. The migrations and 0.5.0 take a record without it for that of an older task."""
     private_directory: str = ""
     """The directory for which version 0.5.0 started the task as root, although it has the default isolation."""
 

@@ -49,7 +49,7 @@ _UNUSED = re.compile(
     re.VERBOSE,
 )
 _UNUSED_MODULES = r"/(test|tests|pydoc_data|pycparser|barman)/"
-"""These need no bytecode. Barman runs only after a node is downgraded to 0.4.0, and then compiles at each start."""
+"""No task imports these, so they need no bytecode."""
 
 
 def _install_runtime(staging: Path, final_prefix: Path) -> None:

@@ -14,7 +14,7 @@ from itertools import zip_longest
 from pathlib import Path
 
 from swarmbus.agent.drivers.api import DriverContext, Retention, StorageUsage
-from swarmbus.agent.drivers.process.app_cache import AppCache, CachedAppDirectories
+from swarmbus.agent.drivers.process.app_cache import AppCache
 from swarmbus.agent.drivers.process.builds.disks import BuildDisks
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord, read_prepared_record
 from swarmbus.agent.drivers.process.runtime_cache import RuntimeCache
@@ -30,24 +30,9 @@ class ProcessStorage:
         self._context = context
         self._worker_dir = context.state_dir.absolute() / "worker"
         self._tasks_dir = self._worker_dir / "process"
-        self._has_recorded_images = False
         self.builds = BuildDisks(self._worker_dir, context.clock, context.log)
         self.apps = AppCache(context.state_dir / "worker" / "programs", self._iter_used_names)
         self.runtimes = RuntimeCache(context.state_dir / "worker" / "runtimes", self._iter_used_names, no_sandbox)
-
-    def find_app(self, image: str) -> CachedAppDirectories | None:
-        self._record_earlier_images()
-        return self.apps.find_unpacked(image)
-
-    def _record_earlier_images(self) -> None:
-        """Record the applications that version 0.4.0 unpacked. Only their tasks show which image they belong to."""
-        if self._has_recorded_images:
-            return
-        for task_id, prepared in self._iter_tasks():
-            if prepared.program and (image := self._context.find_task_image(task_id)):
-                trees = CachedAppDirectories(prepared.program, prepared.python, prepared.app_env, prepared.app_path)
-                self.apps.adopt(image, trees)
-        self._has_recorded_images = True
 
     def measure(self, retention: Retention) -> tuple[StorageUsage, ...]:
         meter, found = SpaceMeter(), list[StorageUsage]()
@@ -66,7 +51,6 @@ class ProcessStorage:
 
     def free(self, retention: Retention) -> None:
         self.builds.free(retention)
-        self._record_earlier_images()
         for directory, name, _ in self._iter_unneeded_copies(retention):
             with suppress(OSError):
                 os.unlink(name, dir_fd=directory)

@@ -54,9 +54,9 @@ from swarmbus.agent.drivers.process.storage import ProcessStorage
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient
 from swarmbus.agent.drivers.process.user_entries import has_passwd_entry, write_user_entries
 from swarmbus.agent.drivers.process.volumes import (
-    adopt_root_files,
     check_volume_ownership,
     grant_group_access_to_volumes,
+    is_adoptable,
 )
 from swarmbus.agent.drivers.task_network import get_task_network_namespace
 from swarmbus.agent.drivers.task_ports import (
@@ -83,6 +83,7 @@ from swarmbus.kit.model.workloads.runtime_images import is_runtime_image
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.threads import await_completion
+from swarmbus.migrations import root_files
 
 NOT_FOUND: Final = 127
 """The exit code with which a shell, including taskd's, reports that a command wasn't found."""
@@ -474,7 +475,7 @@ class ProcessController:
             return CachedAppDirectories("")
         loop, programs = asyncio.get_running_loop(), self._state.storage.apps
         # Check this outside the cache's threads, which may all be waiting for the image store.
-        if (unpacked := await asyncio.to_thread(self._state.storage.find_app, image)) is not None:
+        if (unpacked := await asyncio.to_thread(self._state.storage.apps.find_unpacked, image)) is not None:
             return unpacked
         return await loop.run_in_executor(programs.threads, programs.get, image, self._build_progress_callback())
 
@@ -568,9 +569,10 @@ class ProcessController:
         if isolation is None or not isolation.uid or not bundle.container.mounts:
             return
         volumes = self._ensure_volume_directories(bundle, isolation)
-        records = self._state.volumes_dir.with_name("adopted-volumes")
         try:
-            await asyncio.to_thread(adopt_root_files, bundle, isolation.uid, volumes, records)
+            for index, volume in volumes.items():
+                if is_adoptable(bundle, index, volume):
+                    await asyncio.to_thread(root_files.upgrade, volume, isolation.uid, self._state.state_dir)
         except OSError as error:
             raise api.Failed(f"cannot give the files of a volume to the task's user: {error}") from error
 

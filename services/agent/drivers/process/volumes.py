@@ -17,7 +17,6 @@ import re
 import shlex
 import stat
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -29,7 +28,6 @@ from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL, PROCESS_ISOLATION
 from swarmbus.kit.runtime.dynamic_users import derive_user_id, get_volumes_group_id, is_dynamic_user
-from swarmbus.kit.runtime.files import make_directory
 
 VARIABLE: Final = "SWARMBUS_VOLUME_"
 
@@ -76,30 +74,11 @@ def _host_path(bundle: TaskBundle, mount: Mount) -> Path:
     return Path(mount.source if mount.type is MountType.BIND else f"{bundle.node.volumes_dir}/{mount.source}")
 
 
-def adopt_root_files(bundle: TaskBundle, uid: int, volumes: Mapping[int, Path], records: Path) -> None:
-    """Give a database or an uploaded application the files that root owns in its own volumes. Raises OSError.
+def is_adoptable(bundle: TaskBundle, index: int, volume: Path) -> bool:
+    """Return whether a task gets root's files in a volume, as a database or an uploaded application does in its own.
 
-    Version 0.4.0 and earlier could run these tasks as root. Call this just before the start, when the previous task has
-    exited. ``records`` gets a file for each volume, so that a large volume is searched only once.
+    A confined task adopts nothing, because an operator controls it. A link leads to a directory of the host.
     """
-    for index, volume in volumes.items():
-        record = records / volume.name
-        if not _is_adoptable(bundle, index, volume) or (volume.stat().st_uid and record.exists()):
-            continue
-        for _, directories, files, parent in os.fwalk(volume, topdown=False):
-            for name in (*directories, *files):
-                with suppress(FileNotFoundError):  # Another task of the application may be running.
-                    if os.lstat(name, dir_fd=parent).st_uid == 0:
-                        os.chown(name, uid, uid, dir_fd=parent, follow_symlinks=False)
-        if volume.stat().st_uid == 0:
-            os.chown(volume, uid, uid)
-        with suppress(OSError):  # A full disk must not keep the task from starting.
-            make_directory(records)
-            record.touch()
-
-
-def _is_adoptable(bundle: TaskBundle, index: int, volume: Path) -> bool:
-    """A confined task adopts nothing, because an operator controls it. A link leads to a directory of the host."""
     container, mount = bundle.container, bundle.container.mounts[index]
     is_own = mount.labels.get(PIN_LABEL) == "yes" and not mount.read_only and not volume.is_symlink()
     return is_own and bool(container.image) and container.isolation == PROCESS_ISOLATION
@@ -109,7 +88,7 @@ def check_volume_ownership(bundle: TaskBundle, uid: int, volumes: Mapping[int, P
     """Raise Rejected if a volume belongs to another user and is inaccessible to a task that specifies no user."""
     for index, volume in volumes.items():
         mount, found = bundle.container.mounts[index], volume.stat()
-        if found.st_uid == 0 and _is_adoptable(bundle, index, volume):
+        if found.st_uid == 0 and is_adoptable(bundle, index, volume):
             continue
         wanted = stat.S_IROTH | stat.S_IXOTH | (0 if mount.read_only else stat.S_IWOTH)
         if found.st_uid != uid and found.st_mode & wanted != wanted:

@@ -233,7 +233,7 @@ class FileKeeper:
         return tuple(_shorten(files, min(PATHS_MAX, _HEARTBEAT_PATHS_MAX // len(queue))) for _, files in queue)
 
     def list_databases(self) -> tuple[UnsavedDatabases, ...]:
-        """Return the SQLite files, because a leader or a client of version 0.4.0 reads no others."""
+        """Return the SQLite files for a heartbeat. Clients read them with ``services.unsaved_databases``."""
         found = (each for each in self._tasks.entries.values() if each.unsaved_databases)
         ordered = sorted(found, key=lambda each: each.task.desired_state)[:HEARTBEAT_DATABASE_TASKS_MAX]
         return tuple(UnsavedDatabases(task_id=each.task.id, paths=each.unsaved_databases) for each in ordered)
