@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.attachment_keys import is_variable_key
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.completion import (
     Completion,

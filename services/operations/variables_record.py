@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.attachment_keys import is_variable_key
 from swarmbus.kit.model.attachments import AttachmentRequest, parse_requests
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY, AdminOnly
@@ -24,7 +25,6 @@ from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
 from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,

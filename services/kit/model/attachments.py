@@ -19,9 +19,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.kit.model.attachment_keys import RequestEntry, format_request_key, parse_request_key
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.typed_data.keys import ServiceKey
-from swarmbus.kit.model.typed_data.legacy_forms import RequestEntry, format_request_key, parse_request_key
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import is_confined

@@ -1,4 +1,4 @@
-"""Tests the typed keys of nodes and services, and that their stored forms are those of 0.4.0."""
+"""Tests the typed keys of nodes and services, and that their stored forms are those of 0.5.0."""
 
 from __future__ import annotations
 

@@ -11,8 +11,8 @@ from typing import Final
 from msgspec import Struct
 
 from swarmbus.features.releases.records import PlanAction, Release, ReleaseChange, ReleasePlan
+from swarmbus.kit.model.attachment_keys import is_variable_key
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
-from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
 from swarmbus.kit.model.workloads.setting_entries import describe_routing_entry
 

@@ -12,6 +12,10 @@ from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.value import Value
 
+FIREWALL_ENTRIES_MAX: Final = 32
+"""Further entries are omitted, so their ports count as unknown."""
+HOST_VOLUMES_LENGTH_MAX: Final = 8000
+"""The total length of the entries for host volumes. The leader limits the size of a node's description."""
 RANGES_MAX: Final = 128
 """The size of each ``BlockedRanges``. Further ranges are omitted, so their ports count as unknown."""
 _NAME: Final = r"\w[\w.-]*"

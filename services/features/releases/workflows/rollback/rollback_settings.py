@@ -22,10 +22,10 @@ from swarmbus.features.releases.workflows.deploying.process_changes import (
     release_process_changes,
 )
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.kit.model.attachment_keys import is_variable_key, parse_request_key
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.typed_data.legacy_forms import is_variable_key, parse_request_key
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges
 from swarmbus.kit.model.workloads.persistent_paths import list_dropped_paths, list_persistent_paths
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale

@@ -1,11 +1,4 @@
-"""Converts between typed values and the strings in which 0.4.0 stores node reports and attachment requests.
-
-Invariants:
-
-- No other module builds or parses these strings. New data uses the encodings in ``keys.py``.
-- The strings never change, because managers and clients of earlier releases read them.
-- A malformed string is ignored.
-"""
+"""The strings of the five node reports that 0.5.0 reads, sends, and stores. A malformed string is ignored."""
 
 from __future__ import annotations
 
@@ -14,26 +7,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import IPv4Network
 from itertools import accumulate
-from typing import Final, NamedTuple
+from typing import Final
 
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.typed_data import report_types
 from swarmbus.kit.model.typed_data.keys import ReportForm
-from swarmbus.kit.model.typed_data.report_types import (
-    RANGES_MAX,
-    BlockedRanges,
-    BlockKind,
-    FirewallReport,
-    HostVolumeReport,
-    NodeCapability,
-    is_valid_chain,
-    is_valid_tool,
-)
-
-FIREWALL_ENTRIES_MAX: Final = 32
-"""Further entries are omitted, so their ports count as unknown."""
-HOST_VOLUMES_LENGTH_MAX: Final = 8000
-"""The total length of the entries for host volumes. The leader limits the size of a node's description."""
+from swarmbus.kit.model.typed_data.report_types import BlockedRanges, FirewallReport, HostVolumeReport, NodeCapability
 
 _DISK_FULL: Final = "Condition/disk-full"
 _SUBNET: Final = "Subnet/"
@@ -46,17 +26,13 @@ _BLOCK: Final = re.compile(
     r"HostFirewall/([46])/(tcp|udp)/(closed|limited|forward|redirect)/(\d{1,5}-\d{1,5}(?:,\d{1,5}-\d{1,5})*)/(.+)",
     re.ASCII,
 )
-_REQUEST: Final = "@"
-"""No variable's name can start with this character."""
-
-# -- node reports, as engine plugins
 
 
 def _format_firewall(report: FirewallReport) -> list[str]:
     entries = [_DOCKER_NAT[each] for each in report.docker_nat]
     entries += sorted(map(_format_block, report.blocks))
     entries += (_EGRESS + each for each in report.blocking_chains)
-    return entries[:FIREWALL_ENTRIES_MAX]
+    return entries[: report_types.FIREWALL_ENTRIES_MAX]
 
 
 def _format_block(block: BlockedRanges) -> str:
@@ -65,21 +41,21 @@ def _format_block(block: BlockedRanges) -> str:
 
 
 def _parse_firewall(entries: tuple[str, ...]) -> FirewallReport:
-    entries = entries[:FIREWALL_ENTRIES_MAX]
+    entries = entries[: report_types.FIREWALL_ENTRIES_MAX]
     chains = (each.removeprefix(_EGRESS) for each in entries if each.startswith(_EGRESS))
     return FirewallReport(
         blocks=frozenset(filter(None, map(_parse_block, entries))),
         docker_nat=tuple(version for version, entry in _DOCKER_NAT.items() if entry in entries),
-        blocking_chains=tuple(filter(is_valid_chain, chains)),
+        blocking_chains=tuple(filter(report_types.is_valid_chain, chains)),
     )
 
 
 def _parse_block(entry: str) -> BlockedRanges | None:
-    if (found := _BLOCK.fullmatch(entry)) is None or not is_valid_tool(found[5]):
+    if (found := _BLOCK.fullmatch(entry)) is None or not report_types.is_valid_tool(found[5]):
         return None
-    pairs = (each.split("-") for each in found[4].split(",")[:RANGES_MAX])
+    pairs = (each.split("-") for each in found[4].split(",")[: report_types.RANGES_MAX])
     ranges = tuple((int(first), int(last)) for first, last in pairs)
-    return BlockedRanges(int(found[1]), Protocol(found[2]), BlockKind(found[3]), ranges, found[5])
+    return BlockedRanges(int(found[1]), Protocol(found[2]), report_types.BlockKind(found[3]), ranges, found[5])
 
 
 def _parse_subnets(entries: tuple[str, ...]) -> tuple[IPv4Network, ...]:
@@ -92,7 +68,7 @@ def _parse_subnets(entries: tuple[str, ...]) -> tuple[IPv4Network, ...]:
 
 def _format_host_volumes(report: HostVolumeReport) -> Iterator[str]:
     entries = [f"{_HOST_VOLUME}{key.engine}/{key.name}" for key in report.volumes]
-    count = sum(length <= HOST_VOLUMES_LENGTH_MAX for length in accumulate(map(len, entries)))
+    count = sum(length <= report_types.HOST_VOLUMES_LENGTH_MAX for length in accumulate(map(len, entries)))
     yield from sorted(entries[:count])
     if report.is_complete and count == len(entries):
         yield _ALL_HOST_VOLUMES
@@ -118,30 +94,3 @@ HOST_SUBNETS: Final[ReportForm[tuple[IPv4Network, ...]]] = ReportForm(
 )
 HOST_VOLUMES: Final = ReportForm((_HOST_VOLUME, _ALL_HOST_VOLUMES), _format_host_volumes, _parse_host_volumes)
 REPORT_PREFIXES: Final = (*CAPABILITIES.prefixes, _DISK_FULL, _FIREWALL, _SUBNET, *HOST_VOLUMES.prefixes)
-
-# -- attachment requests, as entries of a variables record
-
-
-class RequestEntry(NamedTuple):
-    """Identifies an attachment request, or one of its templates."""
-
-    noun: str
-    name: str
-    prefix: str
-    service: str
-    variable: str | None = None
-    """The template's variable, or None for the request itself."""
-
-
-def is_variable_key(key: str) -> bool:
-    return not key.startswith(_REQUEST)
-
-
-def format_request_key(entry: RequestEntry) -> str:
-    """Return the name of an entry. It has every field, because a viewer can read only names."""
-    return _REQUEST + "/".join(each for each in entry if each is not None)
-
-
-def parse_request_key(key: str) -> RequestEntry | None:
-    parts = key.removeprefix(_REQUEST).split("/")
-    return None if is_variable_key(key) or len(parts) not in {4, 5} else RequestEntry(*parts)
