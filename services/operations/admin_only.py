@@ -65,10 +65,8 @@ async def fetch_exposed_volumes(
         return []
     stack, name = (old or spec).annotations.labels.get(STACK_LABEL, ""), spec.annotations.name
     request = CheckDeploymentRequest(stack=stack, services=(PlannedService(name=name, spec=spec),))
-    # The write reports its own errors. A leader of version 0.4.0 can't check an update of a service without a stack.
-    with suppress(SwarmError):
-        if (exposed := (await context.client.services.check_deployment(request)).exposed_volumes) is not None:
-            return list(exposed)
+    with suppress(SwarmError):  # The write reports its own errors.
+        return list((await context.client.services.check_deployment(request)).exposed_volumes or ())
     guessed = list(estimate_exposed_volumes(spec, old))
     return guessed if guessed and await describe_operator_access(context, stack) else []
 

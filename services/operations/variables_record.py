@@ -169,7 +169,7 @@ async def update_variables(
 
 async def _create_record(client: Client, app: str, revision: int, variables: AppVariables, *, is_admin: bool) -> Config:
     if not is_admin and variables.unchanged:
-        with suppress(PermissionDenied):  # A leader of version 0.4.0 rejects the label.
+        with suppress(PermissionDenied):  # The leader rejects the label if another client has changed an entry.
             return await client.configs.create(_build_record(app, revision, variables, UNCHANGED_RECORD_LABEL))
     return await client.configs.create(_build_record(app, revision, variables, ADMIN_RECORD_LABEL if is_admin else ""))
 

@@ -11,7 +11,6 @@ from swarmbus.features.applications.builders import sensitive_files, source_file
 from swarmbus.features.applications.builders.app_image import PackedApplication
 from swarmbus.features.applications.builders.architectures import (
     check_command_executables,
-    check_node_releases,
     list_command_executables,
 )
 from swarmbus.features.applications.builders.build_step import select_credentials
@@ -112,7 +111,6 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
                     source.options, build_locally, build_on_cluster, report, obstacle
                 )
         nodes = await context.client.nodes.list(stale=True)
-        check_node_releases(nodes, source.owners, has_new_runtime=result.has_new_runtime)
         await asyncio.to_thread(check_command_executables, request.directory, result.executables, nodes, source.owners)
         version = await asyncio.to_thread(compute_version_name, source.build.folder, context.clock)
         log.add("\n".join((*result.summaries, *(f"warning: {each}" for each in result.warnings), f"built {version}")))

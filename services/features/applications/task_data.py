@@ -30,7 +30,7 @@ async def _list_pending_paths(context: Context, variables: AppVariables, process
     """Return the persistent paths of the variables that running tasks don't have on a volume yet."""
     try:
         entries = parse_persistent_paths(variables.values.get(PERSISTENT_PATHS, "").split(","))
-    except InvalidArgument:  # An earlier release stored the value, and no deployment can apply it.
+    except InvalidArgument:  # The record is a config, so it can have a value that no deployment can apply.
         return []
     pending: set[str] = set()
     for process in processes:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
-from msgspec.structs import asdict
+from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection
 from swarmbus.features.releases import messages as releases
@@ -14,28 +13,9 @@ from swarmbus.features.releases.records import Release, ReleasePlan
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.syntax.image_names import split_image
 
-_UNKNOWN_TO_0_5: Final = ("drops_protections",)
-_UNKNOWN_TO_0_4: Final = (
-    *_UNKNOWN_TO_0_5,
-    "runtimes",
-    "undoes",
-    "commit",
-    "commit_message",
-    "is_dirty",
-    "commit_path",
-    "notices",
-    "input_digests",
-)
-_NEW_IN_0_4: Final = ("is_path_chosen", "is_detached", "backups", "pruned", "public_hosts", "hint_scope", "follows")
-_UNKNOWN_TO_0_3: Final = (*_UNKNOWN_TO_0_4, *_NEW_IN_0_4)
-"""The fields of a plan that a leader of that version rejects. The release works without them, as it did then."""
-
 
 class Releases:
-    """Reads the history of a stack. Available as ``client.releases``.
-
-    Each method raises Unimplemented if the leader runs a version without releases.
-    """
+    """Reads the history of a stack. Available as ``client.releases``."""
 
     def __init__(self, connection: ControlConnection) -> None:
         self._connection = connection
@@ -51,14 +31,12 @@ class Releases:
 
     async def start(self, plan: ReleasePlan) -> Release:
         """Start a release on the leader. ``deploy_stack`` builds the plan and calls this."""
-        for unknown in (_UNKNOWN_TO_0_5, _UNKNOWN_TO_0_4, _UNKNOWN_TO_0_3):
-            try:
-                return await self._start(plan)
-            except InvalidArgument as error:
-                if not error.has_unknown_field(*(f"StartReleaseRequest.plan.{name}" for name in _UNKNOWN_TO_0_3)):
-                    raise
-            plan = ReleasePlan(**{name: value for name, value in asdict(plan).items() if name not in unknown})
-        return await self._start(plan)
+        try:
+            return await self._start(plan)
+        except InvalidArgument as error:  # A leader of 0.5.0 lets ports lose protections without this field.
+            if not error.has_unknown_field("StartReleaseRequest.plan.drops_protections"):
+                raise
+        return await self._start(replace(plan, drops_protections=False))
 
     async def _start(self, plan: ReleasePlan) -> Release:
         return (await self._connection.create(releases.START_RELEASE, releases.StartReleaseRequest(plan=plan))).release

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -26,7 +25,7 @@ from swarmbus.features.releases.core.editable_file import (
 from swarmbus.features.releases.core.partial_releases import list_setting_targets
 from swarmbus.features.releases.records import Release, ReleaseState, check_is_latest, find_current_release
 from swarmbus.features.releases.workflows.planning import change_text
-from swarmbus.kit.errors import Conflict, FailedPrecondition, Unimplemented
+from swarmbus.kit.errors import Conflict, FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.objects import Service
@@ -115,14 +114,11 @@ class StackHandlers:
         self._parsing = RoleQueue("stack files to read")
 
     async def list_releases(self, request: web.Request) -> web.StreamResponse:
-        """Return a stack's releases, newest first. A cluster of an earlier version has none."""
+        """Return a stack's releases, newest first."""
         self._context.require_write_access(request, "releases of a stack")
         client, stack = self._context.client, request.match_info["ref"]
-        try:
-            history = await read_from_leader(client.releases.list(stack))
-            history = await client.releases.list(stack, stale=True) if history is None else history
-        except Unimplemented:
-            history = ()
+        history = await read_from_leader(client.releases.list(stack))
+        history = await client.releases.list(stack, stale=True) if history is None else history
         names = {node.id: node.name for node in await client.nodes.list(stale=True)}
         current = find_current_release(history)
         images = {each.name: each.spec.task.container.image for each in await self._list_services(stack, stale=True)}
@@ -167,10 +163,9 @@ class StackHandlers:
         """Return the build log of a release or, for the number 0, that of a failed build. It is empty if none exists."""
         self._context.require_write_access(request, "releases of a stack")
         releases, stack = self._context.client.releases, request.match_info["ref"]
-        number, text = int(request.match_info["number"]), ""
-        with suppress(Unimplemented):
-            release = next((each for each in await releases.list(stack) if each.number == number), None)
-            text = await releases.read_build_log(stack, release) if release or not number else ""
+        number = int(request.match_info["number"])
+        release = next((each for each in await releases.list(stack) if each.number == number), None)
+        text = await releases.read_build_log(stack, release) if release or not number else ""
         return json_response({"text": text})
 
     async def get_editable_file(self, request: web.Request) -> web.StreamResponse:
@@ -245,9 +240,9 @@ class StackHandlers:
     ) -> Json:
         self._context.require_write_access(request)
         # Read the state first, so that a change during the preview makes the preview out of date.
-        history, services = await self._list_history(wanted.stack), await self._list_services(wanted.stack)
-        if history is not None:
-            _check_follows(wanted, history)
+        history = await self._context.client.releases.list(wanted.stack)
+        services = await self._list_services(wanted.stack)
+        _check_follows(wanted, history)
         context, arguments = self._context, ("stack", *command, "--for-dashboard")
         output = await context.commands.run(context.client, context.require_caller(request), arguments, file)
         notes, _, result = output.rpartition("\n")
@@ -256,7 +251,7 @@ class StackHandlers:
             {
                 "service": each.service.removeprefix(f"{wanted.stack}_"),
                 "text": change_text.format_image_change(each.old, each.new),
-                "earlier_release": change_text.find_earlier_release(each, history or ()),
+                "earlier_release": change_text.find_earlier_release(each, history),
             }
             for each in preview.images
         ]
@@ -268,7 +263,7 @@ class StackHandlers:
             "has_changes": preview.has_changes,
             # A name without a value takes it from the environment of swarmctl, and this command has none.
             "dropped_variables": [name for name in preview.removed_variables if name in file],
-            "follows": None if history is None else history[-1].number if history else 0,
+            "follows": history[-1].number if history else 0,
             "running": _hash_versions(services),
         }
 
@@ -277,21 +272,14 @@ class StackHandlers:
     ) -> web.StreamResponse:
         """Run a command that starts a release. It completes even if the user leaves the dashboard."""
         self._context.require_write_access(request)
-        if wanted.follows is not None and (history := await self._list_history(wanted.stack)) is not None:
-            _check_follows(wanted, history)
+        if wanted.follows is not None:
+            _check_follows(wanted, await self._context.client.releases.list(wanted.stack))
         if wanted.running is not None and wanted.running != _hash_versions(await self._list_services(wanted.stack)):
             raise FailedPrecondition(
                 f"a service of stack {wanted.stack} has changed since the preview: preview the changes again"
             )
         running = self._context.run_command(request, ("stack", *command, "--detach"), file)
         return await asyncio.shield(self._owner.spawn(command[0], running))
-
-    async def _list_history(self, stack: str) -> Sequence[Release] | None:
-        """Return None if the cluster records no releases."""
-        try:
-            return await self._context.client.releases.list(stack)
-        except Unimplemented:
-            return None
 
     async def _list_services(self, stack: str, *, stale: bool = False) -> list[Service]:
         services = await self._context.client.services.list(Filters(labels={STACK_LABEL: stack}), stale=stale)

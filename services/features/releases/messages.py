@@ -19,7 +19,7 @@ PACKED_PLAN_BYTES_MAX: Final = 768 << 10
 class StartReleaseRequest(Order, frozen=True, kw_only=True):
     """Record a release, which the leader then runs with the caller's permissions.
 
-    The call fails with Unimplemented until all managers can run releases.
+    The call fails with Unimplemented if the client must run the release itself, as in safe mode.
     """
 
     plan: ReleasePlan

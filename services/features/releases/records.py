@@ -1,6 +1,6 @@
 """Releases: the numbered records of a stack's deployments, which the leader runs.
 
-A release is stored as a resource of a built-in extension, so that managers of any version can store it.
+A release is stored as a resource of a built-in extension.
 
 Invariants:
 
@@ -99,9 +99,9 @@ class HintScope(Value, frozen=True, kw_only=True):
     has_default_name: bool = False
     """Whether ``swarmctl deploy`` finds the application's name without ``--name``."""
     has_package_hint: bool = False
-    """Unused. Clients of version 0.4.0 send it."""
+    """Unused. Stored plans have this field."""
     has_planned_setup: bool = False
-    """Whether the command has checked what a setup would do, which only a leader of version 0.4.0 reads."""
+    """Unused. Stored plans and clients of 0.5.0 have this field."""
     keeps_replicas: bool = False
     """Whether the next deployment keeps the replica counts, because the application has no stack file."""
 
@@ -155,7 +155,7 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     check_path: str = "/"
     quiet: bool = False
     is_path_chosen: bool = False
-    """Whether the user chose ``check_path``. Earlier versions don't set this field; see ``has_chosen_path``."""
+    """Whether the user chose ``check_path``. Only the default path needs this field; see ``has_chosen_path``."""
     is_detached: bool = False
     """Unused. Stored plans and clients of 0.5.0 have this field."""
     backups: bytes = b""
@@ -245,7 +245,7 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     had_canary: tuple[str, ...] = ()
     """The services whose version before the release was a canary, which a rollback must not promote."""
     watched_at: float = 0.0
-    """The time at which all new versions had converged, or 0. A leader of version 0.3.0 continues from it."""
+    """The time at which all new versions had converged, or 0."""
     errors: tuple[ReleaseError, ...] = ()
     undone: tuple[str, ...] = ()
     """The services that the rollback changes."""
@@ -262,7 +262,7 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     tolerated: tuple[str, ...] = ()
     """The services that don't work, although the release neither changed them nor made them worse."""
     has_backups: bool = False
-    """Whether the plan's backup jobs were applied. An earlier leader leaves them and ``pruned`` to the client."""
+    """Whether the plan's backup jobs were applied."""
     pruned: tuple[tuple[str, str], ...] | None = None
     """The objects of the plan's ``pruned`` that were removed, or None if the release didn't try."""
     settings: tuple[SettingsReport, ...] = ()

@@ -10,8 +10,6 @@ import pytest
 
 from swarmbus.features.releases.records import ReleaseState
 from tests.support.nodes.faulty_cluster import run_receiver
-from tests.support.nodes.installed_nodes import export_previous_release
-from tests.support.nodes.scaled_website import join_on_own_address
 from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environment
 from tests.support.third_party.docker_engine import SwarmEngine, docker_engine
 from tests.support.waiting import scaled, wait_until
@@ -72,28 +70,6 @@ def test_new_leader_rolls_back_release_after_command_is_interrupted(tmp_path: Pa
         assert wait_for_outcome(follower) is ReleaseState.ROLLED_BACK
         assert list_versions(follower) == ["V=v1"] * 2
         assert "exited with code 3" in follower.swarmctl("stack", "history", "shop", "2")
-
-
-def test_command_runs_release_until_all_managers_are_upgraded(tmp_path: Path) -> None:
-    (source := tmp_path / "previous").mkdir()
-    if error := export_previous_release(source, "daa51ddb"):  # its leader doesn't run releases
-        pytest.skip(f"needs version 0.2.0, so run `git fetch --unshallow`: {error}")
-    with Swarm(tmp_path) as swarm:
-        old = swarm.node("n1")
-        old.source = source
-        old.start()
-        new = join_on_own_address(swarm, "manager").start()
-        join_on_own_address(swarm, "manager").start()
-        join_on_own_address(swarm, "worker").start()
-        deploy = ("stack", "deploy", "--stable=0s", "shop", "-c")
-        new.swarmctl(*deploy, write_stack(tmp_path, "v1"))
-        assert "upgrade its managers" in new.swarmctl("stack", "history", "shop", code=1)
-        old.stop()
-        swarm.leader()
-        old.start()
-        new.swarmctl(*deploy, write_stack(tmp_path, "v2"))
-        assert list_versions(new) == ["V=v2"] * 2
-        assert not new.swarmctl("stack", "history", "--quiet", "shop")
 
 
 @pytest.mark.docker

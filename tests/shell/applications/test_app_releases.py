@@ -11,7 +11,6 @@ from swarmbus import deploy_stack
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import change_settings, restart_app, scale_app
-from swarmbus.features.releases.client import Releases
 from swarmbus.features.releases.core.control import list_records
 from swarmbus.features.releases.core.partial_releases import list_setting_targets
 from swarmbus.features.releases.records import RELEASES_MAX, ReleasePlan, ReleaseState
@@ -19,7 +18,7 @@ from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.kit.errors import UNKNOWN_FIELD, InvalidArgument, NotFound
+from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.attachments import AttachmentRequest
 from swarmbus.kit.model.workloads.app_domains import is_in_maintenance
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges, get_app_variables
@@ -60,7 +59,7 @@ def get_ports(blog: Blog) -> list[int]:
     return [each.published_port for each in blog.state.find_service_by_name("blog_web").endpoint.ports]
 
 
-def test_settings_are_neither_variables_nor_requests_for_version_0_4() -> None:
+def test_settings_are_neither_variables_nor_requests() -> None:
     keys = [
         *build_domain_changes({}, add=["b.example", "a.example"], remove=()),
         MAINTENANCE_KEY,
@@ -201,24 +200,6 @@ def test_rollback_undoes_variable_that_waits_for_deployment(run: Any) -> None:
         await blog.roll_back()
         assert await read_web(blog) == ("v1", None, 1)
 
-    run(test)
-
-
-def test_rollback_stores_variables_itself_for_leader_of_version_0_4(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    start = Releases._start
-
-    async def start_as_before(releases: Releases, plan: ReleasePlan) -> Any:
-        for name in (each for each in ("variables", "undoes") if getattr(plan, each)):
-            raise InvalidArgument.at(f"StartReleaseRequest.plan.{name}", UNKNOWN_FIELD)
-        return await start(releases, plan)
-
-    async def test(blog: Blog) -> None:
-        await deploy(blog, process("v1"))
-        await set_mode(blog, "a")
-        await blog.roll_back()
-        assert await read_web(blog) == ("v1", None, 1)
-
-    monkeypatch.setattr(Releases, "_start", start_as_before)
     run(test)
 
 

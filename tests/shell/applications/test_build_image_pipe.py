@@ -9,7 +9,6 @@ import random
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -20,10 +19,9 @@ from swarmbus.addons.images.store import BlobStore
 from swarmbus.client.task_exec import Exec
 from swarmbus.features.applications.builders.app_image import PackedApplication, pack_files
 from swarmbus.features.applications.cluster_builds.image_pipe import pipe_image
-from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, StoredImage
-from swarmbus.features.applications.cluster_builds.session import NoBuildNode, open_build
+from swarmbus.features.applications.cluster_builds.messages import StoredImage
 from swarmbus.features.releases.workflows.planning.build import _upload_archive
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, OutputChunk
 from swarmbus.kit.messages.images import StackStore, StoreTask
 from swarmbus.kit.runtime.clock import SystemClock
@@ -169,9 +167,3 @@ def test_deferred_runtime_is_not_reused_when_file_changes_with_same_size_and_tim
             assert new.image_id != old.image_id
         with pytest.raises(FailedPrecondition, match="was changed during the deployment"):
             old.pack_deferred(())
-
-
-def test_no_node_can_build_when_leader_lacks_method() -> None:
-    client = SimpleNamespace(_connection=SimpleNamespace(call=AsyncMock(side_effect=Unimplemented("unknown"))))
-    with pytest.raises(NoBuildNode, match="no node can build: a manager runs an earlier version"):
-        run_async(open_build(Context(client, CallbackReporter(None)), BuildNeeds(stack="site")).__aenter__())

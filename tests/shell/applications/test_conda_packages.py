@@ -179,10 +179,10 @@ def test_packages_line_stays_process_when_it_is_deployed(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("value", ["[ruby=3.3, gdal]", "ruby=3.3 gdal"])
-def test_packages_of_stack_file_need_upgraded_nodes(tmp_path: Path, value: str) -> None:
+def test_packages_of_stack_file_need_nodes_with_glibc(tmp_path: Path, value: str) -> None:
     file = parse_service(tmp_path, f"web: {{x-driver: process, command: a, build: {{x-packages: {value}}}}}")
     assert file.builds["shop_web"].packages == ("ruby=3.3", "gdal")
-    with pytest.raises(FailedPrecondition, match=r"earlier version.*n1"):
+    with pytest.raises(FailedPrecondition, match=r"no glibc: n1"):
         check_package_support([a_node("n1")], file.services)
 
 

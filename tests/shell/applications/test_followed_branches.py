@@ -48,7 +48,7 @@ def reconcile_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def add_manager(blog: Blog, name: str, address: str = "192.0.2.1:4242") -> None:
     like = blog.state.nodes["worker"]
-    engine = replace(like.description.engine, plugins=(NodeCapability.BUILDS, NodeCapability.REQUEST_LOG))
+    engine = replace(like.description.engine, plugins=(NodeCapability.BUILDS,))
     node = Node(
         id=name,
         role=Role.MANAGER,

@@ -89,17 +89,6 @@ def test_resolution_is_cached_across_checkouts_but_pins_take_precedence(project:
     assert project.resolve() == ["greet 2.0"]
 
 
-def test_resolution_that_was_cached_by_path_becomes_pin(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(Workspace, "without_location", lambda _, text: text)
-        project.resolve(checkout=project.top)
-    next(project.top.glob("cache/*/*/directory")).unlink()
-    project.publish("greet", "2.0")
-    project.pins = {}
-    project.resolve(checkout=project.top)
-    assert list(project.pins.values()) == ["greet=1.0"]
-
-
 def test_pins_cannot_add_package_or_leave_declared_range(project: Project, capsys: pytest.CaptureFixture[str]) -> None:
     project.publish("other", "1.0")
     project.publish("greet", "2.0")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import deque
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from swarmbus.features.releases.workflows.planning.plan import format_access
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.messages.deployments import CheckDeploymentReply, ExposedVolume
+from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentReply, ExposedVolume
 from swarmbus.kit.model.objects import EngineDescription, Extension, HeldVolume, LocalVolume
 from swarmbus.kit.model.security.users import KIND_SPEC
 from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec, TaskSpec
@@ -199,14 +200,16 @@ def test_leader_names_operators_volume_for_single_service(tmp_path: Path, labels
     run_async(scenario())
 
 
-@pytest.mark.parametrize("is_earlier_leader", [False, True])
+@pytest.mark.parametrize("is_check_rejected", [False, True])
 def test_service_commands_warn_about_operators_volume(
-    server: ControlServer, capsys: pytest.CaptureFixture[str], is_earlier_leader: bool
+    server: ControlServer, capsys: pytest.CaptureFixture[str], is_check_rejected: bool
 ) -> None:
     deploy(PLAIN, **OPTIONS)
     server.commit(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(OPERATOR)))
     exposed = ExposedVolume(name="shop_data", service="shop_db", privilege="mounts /srv", is_known=True)
-    server.check_reply = CheckDeploymentReply(exposed_volumes=None if is_earlier_leader else (exposed,))
+    server.check_reply = CheckDeploymentReply(exposed_volumes=(exposed,))
+    if is_check_rejected:
+        server.fail_before[CHECK_DEPLOYMENT.name] = deque([FailedPrecondition("rejected")] * 2)
     bind = "type=bind,src=/srv,dst=/srv"
     for arguments in (
         f"update -d --mount-add {bind} shop_db",
@@ -216,26 +219,14 @@ def test_service_commands_warn_about_operators_volume(
         assert "volume shop_data, which an operator" in capsys.readouterr().err
 
 
-def test_operators_volume_needs_confirmation_with_earlier_leader(server: ControlServer) -> None:
-    server.check_reply = CheckDeploymentReply()
-    deploy(PLAIN, **OPTIONS)
-    deploy(PRIVILEGED, dry_run=True, **OPTIONS)
-    server.commit(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(OPERATOR)))
-    with pytest.raises(FailedPrecondition, match="shop_data, which an operator"):
-        deploy(PRIVILEGED, **OPTIONS)
-
-
-@pytest.mark.parametrize("is_earlier_leader", [False, True])
 @pytest.mark.parametrize("directory", ["", "/srv/media"])
-def test_unused_persistent_volume_needs_confirmation(
-    server: ControlServer, directory: str, is_earlier_leader: bool
-) -> None:
+def test_unused_persistent_volume_needs_confirmation(server: ControlServer, directory: str) -> None:
     mount = build_mount("shop", directory)
     text = f"services: {{web: {{image: web, volumes: ['/etc:/host', 'kept:{mount.target}']}}}}\n"
     text += f"volumes: {{kept: {{name: {mount.source}}}}}"
     server.commit(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(OPERATOR)))
     exposed = ExposedVolume(name=mount.source, service="shop_web", privilege="mounts /etc", is_known=False)
-    server.check_reply = CheckDeploymentReply(exposed_volumes=None if is_earlier_leader else (exposed,))
+    server.check_reply = CheckDeploymentReply(exposed_volumes=(exposed,))
     deploy(text, dry_run=True, **OPTIONS)  # The volume doesn't exist yet.
     server.commit(create(LocalVolume(id="v", node_id=server.node, held=HeldVolume(name=mount.source))))
     with pytest.raises(FailedPrecondition, match=f"{mount.source}, which an operator"):

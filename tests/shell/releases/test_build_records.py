@@ -27,7 +27,6 @@ from swarmbus.kit.errors import (
     NotFound,
     PermissionDenied,
     Unavailable,
-    Unimplemented,
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.images import RegistryImage
@@ -93,7 +92,7 @@ def test_log_and_versions_follow_image(run: Any, source: Path) -> None:
     run(test)
 
 
-@pytest.mark.parametrize("error", [Unimplemented, PermissionDenied, Unavailable])
+@pytest.mark.parametrize("error", [PermissionDenied, Unavailable])
 def test_deployment_continues_when_log_cannot_be_saved(
     run: Any, source: Path, monkeypatch: pytest.MonkeyPatch, error: Any
 ) -> None:
@@ -102,7 +101,7 @@ def test_deployment_continues_when_log_cannot_be_saved(
         monkeypatch.setattr(Releases, "list_builds", AsyncMock(side_effect=error("no")))
 
     async def test(blog: Blog) -> None:
-        assert ("were not saved" in await deploy(blog, source, "true")) == (error is not Unimplemented)
+        assert "were not saved" in await deploy(blog, source, "true")
         with pytest.raises(FailedPrecondition, match="exited with code 1"):
             await deploy(blog, source, "false")
 

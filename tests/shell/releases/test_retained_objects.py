@@ -192,8 +192,10 @@ def test_leader_protects_retained_service_from_client_that_ignores_label(run: An
                 "blog_db", lambda spec: with_labels(with_image(spec, "v2", ()), {STACK_LABEL: "blog"})
             )
         step = ReleaseStep(verb=PlanAction.REMOVE, name="blog_db", service_id=service.id, old=service.spec)
-        with pytest.raises(FailedPrecondition, match="cannot remove service blog_db"):
-            await blog.client.releases.start(ReleasePlan(stack="blog", removals=(step,)))
+        release = await blog.client.releases.start(ReleasePlan(stack="blog", removals=(step,)))
+        await blog.wait_for_outcome()
+        (error,) = (await blog.client.releases.get("blog", release.number)).errors
+        assert "cannot remove service blog_db" in error.message
         assert blog.spec("db") == service.spec
 
     run(test)

@@ -19,6 +19,8 @@ from swarmbus.dispatcher.core.control.filters import list_nodes
 from swarmbus.dispatcher.core.control.networks import with_network_ids
 from swarmbus.dispatcher.core.control.released_ports import track_released_ports
 from swarmbus.dispatcher.core.control.task_list import count_tasks
+from swarmbus.features.applications.core import follow_messages as follows
+from swarmbus.features.releases import messages as releases
 from swarmbus.kit.bus.api import Bus, Context, Limits, Listener
 from swarmbus.kit.bus.rpc import Table as Methods
 from swarmbus.kit.bus.zmq import ZmqBus
@@ -33,7 +35,7 @@ from swarmbus.kit.errors import (
     Unauthenticated,
     Unavailable,
 )
-from swarmbus.kit.messages import control, diagnosis, idempotency, identity, issues, logs, sign_ins
+from swarmbus.kit.messages import control, diagnosis, idempotency, identity, issues, logs, sign_ins, task_reports
 from swarmbus.kit.messages import exec as commands
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentReply, CheckDeploymentRequest
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
@@ -192,6 +194,12 @@ class ControlServer:
         self.register(table, control.COUNT_TASKS, lambda context, request: join_parts(list(count_tasks(self.state))))
         self.register(table, RESOLVE, self._resolve_image)
         self.register(table, diagnosis.HISTORY, lambda context, request: diagnosis.HistoryReply())
+        # Without START_RELEASE, a command runs its release itself, as in safe mode. So the history stays empty.
+        self.register(table, releases.LIST_RELEASES, lambda *_: releases.ReleaseList())
+        self.register(table, releases.LIST_BUILDS, lambda *_: releases.BuildList())
+        self.register(table, releases.SAVE_BUILD, lambda *_: Empty())
+        self.register(table, follows.LIST_FOLLOWS, lambda *_: follows.FollowList())
+        self.register(table, task_reports.TASK_REPORTS, lambda *_: task_reports.TaskReportsReply())
         self.register(table, identity.UNLOCK_KEY, self._unlock_key)
         Volumes(self).register(table)
         Payloads(self).register(table)

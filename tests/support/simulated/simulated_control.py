@@ -20,6 +20,7 @@ from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.watches import WatchStreams
+from swarmbus.features.releases.messages import LIST_RELEASES, ReleaseList
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
@@ -148,6 +149,8 @@ def methods_of(
         TASK_REPORTS, lambda request: [TaskReportsReply()] if reports is None else reports.query(request, swarm.now)
     )
     requests.read(LIST_OPERATIONS, lambda _: OperationList())
+    # Without START_RELEASE, a command runs its release itself, as in safe mode. So the history stays empty.
+    requests.read(LIST_RELEASES, lambda _: ReleaseList())
     return table
 
 

@@ -40,7 +40,7 @@ def test_build_memory_leaves_margin() -> None:
 @pytest.mark.parametrize(
     ("node", "needs", "reason"),
     [
-        (replace(MANAGER, description=NodeDescription()), {}, "runs this version"),
+        (replace(MANAGER, description=NodeDescription()), {}, "cgroup controllers"),
         (BUILDER, {"architectures": ("aarch64",)}, "aarch64"),
         (MANAGER, {"constraints": ("node.role==worker",)}, "constraints"),
         (WORKER, {"is_trusted": True}, "needs a manager"),

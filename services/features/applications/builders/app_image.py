@@ -106,11 +106,9 @@ def pack_files(
             for tree in trees
             for digest in _add_runtime(blobs, tree, [name for name, owner in owners.items() if owner is tree], cache)
         ]
-        # Older nodes require bin/python in the layers under "python", and ignore the layers under "runtime".
         has_python = any(os.path.lexists(tree / "bin" / "python") for tree in trees)
         parts[architecture] = {"app": app} | ({"python" if has_python else "runtime": chunks} if chunks else {})
-    # Store a list only if the application has several architectures. Older nodes support just one, and don't
-    # recognize an image as an application if its config has a list.
+    # The config determines the image's ID, so another layout would replace the tasks of unchanged applications.
     per_architecture = [{"architecture": architecture, **part} for architecture, part in parts.items()]
     program = per_architecture if len(parts) > 1 else next(iter(parts.values()), {"app": app})
     description: dict[str, object] = {"program": program, "rootfs": {"type": "layers", "diff_ids": list(blobs.sizes)}}

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.detection.procfile import extract_shell_line
-from swarmbus.features.applications.detection.static_site import SERVE
 from swarmbus.kit.errors import FailedPrecondition, Problem, reject
 from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
 from swarmbus.kit.model.objects import Node
@@ -20,7 +19,6 @@ from swarmbus.kit.model.specs import ContainerSpec, Platform, ServiceSpec
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
-from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.images.platforms import list_eligible_nodes
 from swarmbus.operations.packages.uv import PLATFORMS
@@ -76,38 +74,14 @@ def choose_architectures(
     return TargetArchitectures(names, services, {each: min(glibc[each]) for each in names})
 
 
-def lacks_python(runtimes: Sequence[Path]) -> bool:
-    """Return whether there are runtimes, and none of them is Python."""
-    return bool(runtimes) and not any(os.path.lexists(each / "bin" / "python") for each in runtimes)
-
-
-def check_node_releases(nodes: Sequence[Node], specs: Iterable[ServiceSpec], *, has_new_runtime: bool) -> None:
-    """Raise FailedPrecondition if a task could be assigned to a node whose release can't run it.
-
-    Earlier releases have no static server, and ignore the application's runtimes unless they include Python.
-    """
-    for spec in specs:
-        is_static = SERVE in " ".join((*spec.task.container.command, *spec.task.container.args))
-        # Skip a confined process, because the scheduler never places one on a node that runs an earlier version.
-        if is_confined(spec.task) or not (is_static or has_new_runtime):
-            continue
-        needed = f"`{SERVE}`" if is_static else "an uploaded Node.js runtime or Go program"
-        reason = f"these nodes have an earlier version, which cannot run {needed}"
-        outdated = (x for x in list_eligible_nodes(nodes, (spec,)) if GLIBC_LABEL not in x.description.engine.labels)
-        _reject_nodes(f"cannot deploy {spec.annotations.name}: {reason}", outdated)
-
-
 def check_package_support(nodes: Sequence[Node], specs: Sequence[ServiceSpec]) -> None:
     """Raise FailedPrecondition if a task could be assigned to a node that can't run an application's conda packages."""
-    outdated = (x for x in list_eligible_nodes(nodes, specs) if not has_capability(x, NodeCapability.APP_PACKAGES))
-    _reject_nodes("cannot deploy conda packages: these nodes have an earlier version, or no glibc", outdated)
-
-
-def _reject_nodes(message: str, outdated: Iterable[Node]) -> None:
-    if names := sorted(node.name for node in outdated if _accepts_processes(node)):
+    unable = (x for x in list_eligible_nodes(nodes, specs) if not has_capability(x, NodeCapability.APP_PACKAGES))
+    if names := sorted(node.name for node in unable if _accepts_processes(node)):
         more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
-        error = FailedPrecondition(f"{message}: {', '.join(names[:_LISTED_NODES_MAX])}{more}")
-        error.add_note("run `swarmctl node upgrade`, or exclude these nodes with a placement constraint")
+        listed = ", ".join(names[:_LISTED_NODES_MAX])
+        error = FailedPrecondition(f"cannot deploy conda packages: these nodes have no glibc: {listed}{more}")
+        error.add_note("exclude these nodes with a placement constraint")
         raise error
 
 

@@ -297,8 +297,6 @@ def _run_or_restore(
             copy_directories(directory, entry)
         has_run = True
 
-    for old in request.cache.glob(f"packages/{'[0-9a-f]' * 64}/"):  # Earlier versions stored these among the downloads.
-        shutil.rmtree(old, ignore_errors=True)
     variables = {name: request.env[name] for name in cached.variables}
     key = compute_cache_key(_LAYOUT, tools, variables, command.line, hash_files(directory, cached.inputs))
     entry = get_or_build_directory(

@@ -8,7 +8,7 @@ from typing import Final
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import UsageError
 from swarmbus.features.applications.cli.app_argument import require_directory_app
-from swarmbus.kit.errors import NotFound, Unimplemented
+from swarmbus.kit.errors import NotFound
 
 _TASK_FLAGS: Final = ("node", "follow", "since", "grep", "requests", "json", "timestamps")
 
@@ -21,12 +21,9 @@ async def show_build_log(context: Context, flags: argparse.Namespace) -> int:
         raise UsageError("--build takes one application or stack", "specify only one")
     stack = names.pop() if names else await require_directory_app(context, is_read_only=True)
     releases, number = context.client.releases, flags.release
-    try:
-        text = await releases.read_build_log(stack) if number is None else ""
-        if not text and (found := [each for each in await releases.list(stack) if number in {None, each.number}]):
-            text = await releases.read_build_log(stack, found[-1])
-    except Unimplemented:
-        raise Unimplemented("the leader runs a version that stores no build logs: upgrade the cluster") from None
+    text = await releases.read_build_log(stack) if number is None else ""
+    if not text and (found := [each for each in await releases.list(stack) if number in {None, each.number}]):
+        text = await releases.read_build_log(stack, found[-1])
     if not text:
         error = NotFound(f"stack {stack!r} has no build log{'' if number is None else f' for release {number}'}")
         error.add_note(f"`swarmctl stack history {stack}` lists the releases; local Docker builds store no log")

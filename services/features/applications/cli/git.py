@@ -17,7 +17,7 @@ from swarmbus.features.applications.cli.app_argument import add_app_argument, ge
 from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.git.follow.settings import TOKEN_BYTES_MAX
 from swarmbus.features.applications.objects import FOLLOWER_CREDENTIAL
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.text_files import convert_to_utf8, format_secret_path, read_file, read_stream
 from swarmbus.operations.context import fetch_cluster_time
@@ -62,7 +62,6 @@ async def _follow(context: Context, flags: argparse.Namespace) -> None:
         stack=app, url=flags.url, branch=flags.branch, path=flags.path, token=token, webhook_host=flags.webhook
     )
     deployment = Deployment(context, DeployOptions(name=app), DeploymentObserver())
-    await _fetch_follows(context, app)  # Rejects a leader of an earlier version.
     found = await follow_branch(deployment, request)
     (status,) = found.follows
     output.print_line(f"{app} follows {status.describe(await fetch_cluster_time(context))}")
@@ -73,10 +72,7 @@ async def _follow(context: Context, flags: argparse.Namespace) -> None:
 
 
 async def _fetch_follows(context: Context, app: str = "") -> messages.FollowList:
-    try:
-        return await call_method(context.client, messages.LIST_FOLLOWS, messages.ListFollowsRequest(stack=app))
-    except Unimplemented:
-        raise FailedPrecondition("a manager's version cannot follow branches: upgrade every manager") from None
+    return await call_method(context.client, messages.LIST_FOLLOWS, messages.ListFollowsRequest(stack=app))
 
 
 async def _find_follow(context: Context, flags: argparse.Namespace) -> tuple[messages.FollowStatus, str]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from swarmbus.features.applications.builders import packaging
 from swarmbus.features.applications.builders.app_image import PackedApplication
-from swarmbus.features.applications.builders.architectures import describe_executables, lacks_python
+from swarmbus.features.applications.builders.architectures import describe_executables
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
 from swarmbus.operations.packages.build_cache import get_or_build_directory
@@ -36,6 +36,5 @@ def build_app_image(
         advice=tuple(x for each in toolchains for x in each.advice),
         runtimes=", ".join(each.version for each in toolchains if each.version),
         pins={key: value for each in toolchains for key, value in each.pins.items()},
-        has_new_runtime=lacks_python([x for each in toolchains for paths in each.runtimes.values() for x in paths]),
         executables=describe_executables(built, set(executables).intersection(files)),
     )

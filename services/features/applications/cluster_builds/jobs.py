@@ -79,8 +79,6 @@ class BuildResult(Struct, frozen=True, kw_only=True, tag=True):
     advice: tuple[str, ...] = ()
     runtimes: str = ""
     pins: dict[str, str] = {}
-    has_new_runtime: bool = False
-    """Whether the image has runtimes and no Python, which the earliest nodes can't run."""
     executables: dict[str, tuple[str, str] | None] = {}
     """The system and architecture of each of the job's executables that the image has, or None for a script."""
 

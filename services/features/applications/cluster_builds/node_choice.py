@@ -77,7 +77,7 @@ def _is_builder(node: Node) -> bool:
 def _list_requirements(needs: BuildNeeds) -> list[tuple[Callable[[Node], bool], str]]:
     constraints = parse_constraints(needs.constraints)
     return [
-        (lambda node: has_capability(node, NodeCapability.BUILDS), f"{BUILD_REQUIREMENTS}, and runs this version"),
+        (lambda node: has_capability(node, NodeCapability.BUILDS), BUILD_REQUIREMENTS),
         (
             lambda node: not needs.architectures or node.description.platform.architecture in needs.architectures,
             f"no node that supports builds has the architecture {' or '.join(needs.architectures)}",

@@ -11,7 +11,7 @@ from swarmbus.client.client import call_method
 from swarmbus.client.task_exec import ExecFailed, ExecSession
 from swarmbus.features.applications.cluster_builds import messages
 from swarmbus.features.applications.cluster_builds.messages import DURATION_S_MAX, BuildNeeds, BuildStatus
-from swarmbus.kit.errors import Details, FailedPrecondition, NotFound, SwarmError, Unavailable, Unimplemented
+from swarmbus.kit.errors import Details, FailedPrecondition, NotFound, SwarmError, Unavailable
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.ids import SystemIds
@@ -110,8 +110,6 @@ async def _wait_for_task(context: Context, request: messages.StartBuildRequest) 
     while True:
         try:
             status = await call_method(context.client, messages.START_BUILD, request)
-        except Unimplemented:
-            status = BuildStatus(unsupported="a manager runs an earlier version")
         except FailedPrecondition as error:  # For example, the stack's quota has no capacity for the task.
             error.add_note(_LOCAL_HINT)
             raise

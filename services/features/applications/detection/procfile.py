@@ -29,7 +29,7 @@ WEB: Final = "web"
 BUILD: Final = "build"
 """The line with this name is the build command, not a process."""
 PACKAGES: Final = "packages"
-"""The line with this name lists conda packages, unless it is a command. Up to version 0.4.0, it was always a process."""
+"""The line with this name lists conda packages, unless it is a command."""
 _PACKAGE_LIST: Final = re.compile(r"[a-z][\w.+-]*[<>=!~:]+\d|-|\S*(?:::|://)")
 """Matches a line that starts with a version or a channel."""
 _COMMAND: Final = re.compile(

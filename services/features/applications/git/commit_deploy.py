@@ -35,7 +35,7 @@ from swarmbus.features.applications.workflows.source.directory_deploy import Che
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.features.releases.interface.stacks import AS_BEFORE, create_api_deployment
 from swarmbus.features.releases.interface.values import ReleasePlan, find_current_release
-from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, SwarmError, Unimplemented
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.transient import is_transient
@@ -149,14 +149,13 @@ async def open_commit(
 
 async def _fetch_source_plan(context: Context, app: str) -> ReleasePlan:
     """Return the plan of the deployment that defined the current services, or an empty one if it is unknown."""
-    with suppress(Unimplemented):
-        history = await context.client.releases.list(app)
-        while release := find_current_release(history):
-            plan = (await context.client.releases.get(app, release.number)).plan
-            if plan and plan.file and plan.sharing is None and not plan.is_rollback and not release.restores:
-                return plan
-            newest = min(release.restores or release.number, release.number - 1)
-            history = tuple(each for each in history if each.number <= newest)
+    history = await context.client.releases.list(app)
+    while release := find_current_release(history):
+        plan = (await context.client.releases.get(app, release.number)).plan
+        if plan and plan.file and plan.sharing is None and not plan.is_rollback and not release.restores:
+            return plan
+        newest = min(release.restores or release.number, release.number - 1)
+        history = tuple(each for each in history if each.number <= newest)
     return ReleasePlan(stack=app)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 
 from swarmbus.client.client import call_method
 from swarmbus.client.services import fetch_listed_statuses
@@ -11,7 +10,6 @@ from swarmbus.features.applications.core.follow_messages import LIST_FOLLOWS, Fo
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes, list_processes_by_app
 from swarmbus.features.applications.workflows.source.app_source import format_origin
 from swarmbus.features.releases.interface.values import Release, find_code_release
-from swarmbus.kit.errors import PermissionDenied, Unimplemented
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_effective_ports
@@ -89,14 +87,10 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
     hosts = await find_public_hosts(context, (each.spec for each in services))
     admin_only = await fetch_admin_only(context, [each.spec for each in services])
     operators = await _fetch_operator_stacks(context)
-    found, follows = [], tuple[FollowStatus, ...]()
-    # An earlier gateway denies methods that it lacks.
-    with suppress(Unimplemented, PermissionDenied):
-        follows = (await call_method(client, LIST_FOLLOWS, ListFollowsRequest())).follows
+    follows = (await call_method(client, LIST_FOLLOWS, ListFollowsRequest())).follows
+    found = []
     for app, own in apps.items():
-        history: Sequence[Release] = ()
-        with suppress(Unimplemented):
-            history = await client.releases.list(app)
+        history = await client.releases.list(app)
         newest, code = history[-1] if history else None, find_code_release((each.spec for each in own), history)
         routes = [x.ingress.http for each in own for x in get_effective_ports(each.spec) if x.ingress.http is not None]
         processes = tuple(_summarize_process(app, each, statuses.get(each.id)) for each in own)

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths
 from swarmbus.features.releases.interface.deploying import Deployment, predict_release, release_changes
 from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, ReleaseStep, find_current_release
-from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Unimplemented
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.users import UserRole
@@ -123,13 +122,12 @@ async def change_variables(
 async def _record_deferred_changes(deployment: Deployment, app: str, old: AppVariables, changes: Changes) -> None:
     """Record a release without steps, so that a rollback undoes these changes instead of code that works."""
     context = deployment.context
-    with suppress(Unimplemented):
-        current = find_current_release(await context.client.releases.list(app))
-        if current is not None and current.state is ReleaseState.SUCCEEDED:
-            previous = invert_changes(old, changes, is_admin=await context.get_role() is UserRole.ADMIN)
-            await deployment.release(
-                ReleasePlan(stack=app, source=_format_source(changes), is_app=True, previous_variables=previous)
-            )
+    current = find_current_release(await context.client.releases.list(app))
+    if current is not None and current.state is ReleaseState.SUCCEEDED:
+        previous = invert_changes(old, changes, is_admin=await context.get_role() is UserRole.ADMIN)
+        await deployment.release(
+            ReleasePlan(stack=app, source=_format_source(changes), is_app=True, previous_variables=previous)
+        )
 
 
 def _format_source(changes: Changes) -> str:

@@ -177,5 +177,5 @@ async def _check_outcome(context: Context, app: str, services: Sequence[Service]
     for service in services:
         if reason := protection.get_reason("service", service.name):
             error = FailedPrecondition(f"{app} is running, but is not shared, because {service.name} still {reason}")
-            error.add_note(f"upgrade any manager that runs an older version, and run {format_share_command(app)} again")
+            error.add_note(f"remove the cause, and run {format_share_command(app)} again")
             raise error

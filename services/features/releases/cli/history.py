@@ -14,7 +14,7 @@ from swarmbus.features.releases.core.changes import list_changes
 from swarmbus.features.releases.core.commits import format_commit
 from swarmbus.features.releases.records import Release
 from swarmbus.features.releases.workflows.planning.change_text import describe_change, summarize_changes
-from swarmbus.kit.errors import InvalidArgument, NotFound, Unimplemented
+from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -36,10 +36,7 @@ def add_history_arguments(parser: CommandParser) -> None:
 
 
 async def show_stack_history(context: Context, flags: argparse.Namespace) -> None:
-    try:
-        releases = await context.client.releases.list(flags.stack)
-    except Unimplemented:
-        raise Unimplemented("this cluster records no releases: upgrade its managers") from None
+    releases = await context.client.releases.list(flags.stack)
     if not releases and not await list_stack_services(context, flags.stack, with_retained=True):
         raise NotFound(f"there is no stack {flags.stack!r}")
     if flags.release is not None:

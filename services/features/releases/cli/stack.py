@@ -43,7 +43,7 @@ from swarmbus.features.releases.workflows.stack.options import (
     open_stack_variables,
     read_stack_file,
 )
-from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, SwarmError, Unimplemented
+from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
@@ -466,7 +466,7 @@ async def _list_needed_objects(context: Context, services: Sequence[Service]) ->
 
 
 async def _has_active_release(context: Context, stack: str) -> bool:
-    with suppress(Unimplemented, PermissionDenied, NotFound):
+    with suppress(PermissionDenied, NotFound):
         return any(each.state.is_active for each in await context.client.releases.list(stack))
     return False
 

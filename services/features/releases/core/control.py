@@ -495,7 +495,7 @@ def _is_expired(resource: Resource, now: float) -> bool:
 
 
 def describe_release(state: StoreState, record: ReleaseRecord, operator: User | None) -> ReleaseReply:
-    plan, errors = without_logins(record.unpack_plan()), record.status.errors  # Version 0.3.0 retains logins.
+    plan, errors = without_logins(record.unpack_plan()), record.status.errors  # An active release has logins.
     if operator is not None and not is_own_release(record, operator):
         plan, protection = replace(plan, backups=b""), Protection(state)
         # The file can have the values of secrets that no service of the stack mounts, such as a backup key.

@@ -17,7 +17,6 @@ from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.published_addresses import PUBLIC_HOSTS_MAX, is_public_host
-from swarmbus.kit.model.retained_objects import build_retained_error, is_retained
 from swarmbus.kit.model.security.registry_logins import get_login, is_same_registry, without_login
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
@@ -77,19 +76,10 @@ def validate_plan(state: StoreState, plan: ReleasePlan, operator: User | None) -
         is_new = step.spec is not None and step.service_id is None
         if not is_new and (step.service_id is None or (step.verb is PlanAction.UPDATE and step.old is None)):
             raise InvalidArgument.at("plan.steps", "has a step without the service that it changes", step.name)
-    _check_no_retained_services(state, plan)
     _check_list_limits(list(_iter_unstored_specs(state, plan)), operator)
     for name, spec in ((step.name, step.spec) for step in plan.all_steps if step.spec is not None):
         if spec.annotations.name != name or spec.annotations.labels.get(STACK_LABEL) != plan.stack:
             raise InvalidArgument.at("plan.steps", f"has a service that doesn't belong to stack {plan.stack}", name)
-
-
-def _check_no_retained_services(state: StoreState, plan: ReleasePlan) -> None:
-    """Reject an older client's plan before it changes anything, instead of failing at the retained service's step."""
-    for step in plan.all_steps:
-        service = _find_own_service(state, plan, step.name)
-        if service is not None and is_retained(service.spec.annotations):
-            raise build_retained_error("deploy" if step.spec else "remove", "service", service.spec.annotations)
 
 
 def _iter_unstored_specs(state: StoreState, plan: ReleasePlan) -> Iterator[tuple[ServiceSpec, ServiceSpec | None]]:

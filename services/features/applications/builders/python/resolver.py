@@ -219,10 +219,9 @@ class Resolver:
             *(x for each in self._find_local_projects(wanted) for x in _list_metadata_files(each)),
         ]
 
-        def compute_key(convert: Callable[[str], str]) -> str:
-            text = convert(repr(wanted)) + "".join((*self._list_extra_flags(wanted), *limits))
-            files = [(convert(str(each)), hash_path(each)) for each in inputs]
-            return compute_cache_key(text, repr(target), self._settings_hash, files)
+        text = workspace.without_location(repr(wanted)) + "".join((*self._list_extra_flags(wanted), *limits))
+        files = [(workspace.without_location(str(each)), hash_path(each)) for each in inputs]
+        key = compute_cache_key(text, repr(target), self._settings_hash, files)
 
         def store(entry: Path) -> None:
             resolution = self._compile(wanted, target, python, list(limits), preferred)
@@ -236,10 +235,8 @@ class Resolver:
                 preferred.get(x.name, x.version) == x.version for x in self._read_entry(entry)
             )
 
-        # Earlier versions included the application's path in the key.
-        keys = (compute_key(str), portable := compute_key(workspace.without_location))
-        key = next((each for each in keys if is_usable(cache / each)), "")
-        key = key or (compute_cache_key(portable, preferred) if preferred else portable)
+        if preferred and not is_usable(cache / key):
+            key = compute_cache_key(key, preferred)
         try:
             entry = get_or_build_directory(cache, key, workspace.request.clock, store, entries_max=_CACHE_ENTRIES_MAX)
         except _IncompleteResolution as incomplete:

@@ -82,8 +82,7 @@ def install_packages(
 
 def format_search_path_line(relative: str) -> str:
     """Return the line of a .pth file that makes the modules in a directory of the application importable."""
-    # Default the application directory variable to the working directory. Older nodes don't set the variable, but their
-    # tasks start in the application's directory.
+    # Default the application directory variable to the working directory.
     top = f"os.environ.setdefault({APP_DIR!r}, os.getcwd())"
     return f"import os, sys; sys.path.append(os.path.normpath(os.path.join({top}, {relative!a})))\n"
 

@@ -56,10 +56,6 @@ _MEMORY_BYTES: Final = 768 << 20
 def check_cluster(state: StoreState, follow: Follow, webhook_host: str) -> None:
     """Raise a SwarmError if the cluster can't run this follower."""
     _choose_placement(state, ())
-    for node in state.nodes.values():
-        # An earlier manager would return the record's token. Every later version has this capability.
-        if node.role is Role.MANAGER and NodeCapability.REQUEST_LOG not in CAPABILITIES.read(node):
-            raise FailedPrecondition(f"manager {node.name} runs an earlier version: upgrade it, and try again")
     if all(each.addr.startswith(("127.", "[::1]", "localhost:")) for each in _list_managers(state)):
         raise FailedPrecondition(
             "a follower cannot connect to a manager's loopback address: restart a manager with another address in "
@@ -169,7 +165,7 @@ def _list_managers(state: StoreState) -> tuple[ManagerPeer, ...]:
 
 
 def _choose_placement(state: StoreState, current: tuple[str, ...]) -> specs.Placement:
-    """Keep the follower's node, or prefer a manager. The scheduler could choose a node of an earlier version."""
+    """Keep the follower's node, or prefer a manager. The scheduler could choose a node that can't build."""
     able = {f"node.id=={x.id}": x for x in state.nodes.values() if NodeCapability.BUILDS in CAPABILITIES.read(x)}
     if any(can_node_keep_tasks(able.get(each)) for each in current):
         return specs.Placement(constraints=current)

@@ -234,8 +234,8 @@ class _Planner:
                 sources.append(each)
             elif has_data or not all(entry.startswith("/") for entry in lacking):
                 self._object(
-                    f"{subject}: its node doesn't respond, or needs an upgrade of swarmbus",
-                    "if the node is up, an admin runs `swarmctl node upgrade`",
+                    f"{subject}: its node doesn't respond, or can't read the task's files",
+                    "check the node with `swarmctl node ls`, and try again",
                 )
             elif lacking:
                 self._context.output.print_to_stderr(f"warning: {subject}: its node can't read the container's files")

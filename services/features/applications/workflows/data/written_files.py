@@ -1,7 +1,6 @@
 """Fetches and reports the files that an application writes outside its volumes, and those that nodes keep of it.
 
-A running task is searched on request. The leader has the other results, as of each node's last heartbeat. A node of
-version 0.4.0 reports only SQLite databases.
+A running task is searched on request. The leader has the other results, as of each node's last heartbeat.
 """
 
 from __future__ import annotations
@@ -14,9 +13,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmbus.features.applications.workflows.data.persistent_paths import ENTRIES_MAX, parse_persistent_paths
-from swarmbus.kit.errors import InvalidArgument, NotFound, SwarmError, Unimplemented
+from swarmbus.kit.errors import InvalidArgument, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.messages.task_reports import SEARCH_DATABASES_COMMAND, SEARCH_FILES_COMMAND
+from swarmbus.kit.messages.task_reports import SEARCH_FILES_COMMAND
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
@@ -43,7 +42,7 @@ class TaskFiles(NamedTuple):
     service: Service | None = None
     task: Task | None = None
     is_movable: bool = True
-    """False if the task's node doesn't respond, can't read its files, or runs version 0.4.0."""
+    """False if the task's node doesn't respond, or can't read its files."""
 
     @property
     def is_in_use(self) -> bool:
@@ -101,18 +100,16 @@ async def fetch_files(context: Context, services: Sequence[Service]) -> list[Tas
         node = task.node_id or NodeId("")
         async with limit:
             with suppress(msgspec.MsgspecError):
-                output = await _query(context, task, SEARCH_FILES_COMMAND)
+                output = await _search_task(context, task)
                 for files in msgspec.json.decode(output, type=list[WrittenFiles]):
                     (fresh if files.id == task.id else found)[files.id] = describe(files, node)
             if task.id not in fresh and task.id not in found:
-                lines = (await _query(context, task, SEARCH_DATABASES_COMMAND)).decode(errors="replace").splitlines()
-                paths = tuple(WrittenPath(path=each, has_database=True, content_bytes=1) for each in lines)
-                files = WrittenFiles(id=task.id, service_name=processes[task.service_id].name, paths=paths)
+                files = WrittenFiles(id=task.id, service_name=processes[task.service_id].name)
                 found[task.id] = describe(files, node)._replace(is_movable=False)
 
     try:
         reports = await client.services.written_files(next(iter(processes)))
-    except (Unimplemented, NotFound):
+    except NotFound:
         return []
     found.update((x.task_id, describe(x.written_files, x.node_id)) for x in reports if x.written_files)
     await asyncio.gather(*map(search, filter(_is_running, tasks.values())))
@@ -122,10 +119,10 @@ async def fetch_files(context: Context, services: Sequence[Service]) -> list[Tas
     )
 
 
-async def _query(context: Context, task: Task, command: tuple[str, ...]) -> bytes:
+async def _search_task(context: Context, task: Task) -> bytes:
     with suppress(SwarmError, TimeoutError):
         async with asyncio.timeout(SEARCH_TIMEOUT_S):
-            code, output, _ = await context.client.exec.run(task.id, command)
+            code, output, _ = await context.client.exec.run(task.id, SEARCH_FILES_COMMAND)
         return b"" if code else output
     return b""
 

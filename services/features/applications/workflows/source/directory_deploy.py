@@ -130,7 +130,6 @@ async def load_app_directory(
     scope = HintScope(
         offered=offer.offered,
         has_default_name=is_default,
-        has_planned_setup=True,
         keeps_replicas=bool(app.programs),
     )
     settings = app.settings._replace(hint_scope=scope)

@@ -2,7 +2,7 @@
 
 An application *adopts* the manifest that it has at its first deployment, and then follows the changes to that file. A
 label on its processes records this. Any other application keeps running as it does, because a new command, variable,
-or volume could break it. Only the variables of ``app.json`` need no adoption, as in earlier releases.
+or volume could break it. Only the variables of ``app.json`` need no adoption.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from swarmbus.operations.context import Context
 MANIFEST_LABEL: Final = "swarmctl.manifest"
 """The label with the name of the adopted manifest, and a digest of the warnings that were shown for it.
 
-It isn't a reserved label, because an older leader would not let an operator set one. An adopted manifest supplies
+It isn't a reserved label, because an operator's deployment must be able to set it. An adopted manifest supplies
 commands, so if an application has admin-only processes, only their labels count.
 """
 

@@ -14,7 +14,7 @@ from swarmbus.features.applications.core.setup.databases import ENGINE_NAMES
 from swarmbus.features.applications.core.setup.model import AppState
 from swarmbus.features.releases.interface.planning import StackState, load_setup_provider
 from swarmbus.features.releases.interface.stacks import has_only_failed
-from swarmbus.kit.errors import NotFound, PermissionDenied, Unimplemented
+from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, list_hostnames
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
@@ -74,7 +74,7 @@ async def fetch_app_state(
 
 async def fetch_last_offer(context: Context, app: str) -> tuple[str, ...]:
     """Return the problems that the last deployment offered to fix with a setup."""
-    with suppress(NotFound, PermissionDenied, Unimplemented):
+    with suppress(NotFound, PermissionDenied):
         if deployments := [each for each in await context.client.releases.list(app) if not each.is_partial]:
             plan = (await context.client.releases.get(app, deployments[-1].number)).plan
             return plan.hint_scope.offered if plan else ()
@@ -89,7 +89,7 @@ async def _has_unused_volume(context: Context, file: StackFile) -> bool:
     """Return whether the stack has a volume that no service mounts, as it does after ``stack rm``."""
     try:
         keys = {get_volume_key(each.held) for each in await list_local_volumes(context.client)}
-    except (PermissionDenied, Unimplemented):
+    except PermissionDenied:
         return False
     own = [each for each in keys if each.name.startswith(f"{file.name}_")]
     tasks = [each.spec.task for each in await context.client.services.list()] if own else []

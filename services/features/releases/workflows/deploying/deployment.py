@@ -55,8 +55,7 @@ from swarmbus.features.releases.workflows.planning.plan import (
     manual_change_lines,
 )
 from swarmbus.features.releases.workflows.planning.planner import prepare_deployment
-from swarmbus.features.releases.workflows.rollout.backup_steps import apply_backup_jobs, encode_backups
-from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
+from swarmbus.features.releases.workflows.rollout.backup_steps import encode_backups
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.features.releases.workflows.stack.build_history import collect_build_logs, save_builds
@@ -158,8 +157,6 @@ class Deployment:
         """Whether a rollback started no release, because that could have undone another deployment."""
         self.reports_task_data = True
         self._reachability = Reachability(context, {})
-        self._is_finished_by_leader = True
-        """Whether the release itself applies x-backup and prunes. A leader of version 0.3.0 leaves that to the client."""
 
     @property
     def failures(self) -> dict[str, SwarmError]:
@@ -237,32 +234,27 @@ class Deployment:
             backups=encode_backups(file),
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
-        is_applied = await self._start(release, pack_builds(file, programs, logs))
+        await self._start(release, pack_builds(file, programs, logs))
         if app is not None or list_stopped_processes(release):
             await self._report_task_data(file.name)
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
-        if is_applied and release.backups and not self.status.has_backups:
-            await apply_backup_jobs(context, release.backups)
         if end is None and not release.backups:
             await print_deployment_notices(context, file.name, earlier)
         # After a failed or incomplete deployment, remove no objects, because the previous version may need them.
-        return await self._prune(plan, release) if self.is_complete else plan
+        return self._with_pruned(plan, release) if self.is_complete else plan
 
-    async def _prune(self, plan: DeploymentPlan, release: ReleasePlan) -> DeploymentPlan:
-        """Remove the objects that the stack no longer has, and return the plan with the outcome."""
-        removed = self.status.pruned
-        if removed is None:  # With --detach, the leader removes them once the new version is verified.
-            is_left = not self.options.wait and self._is_finished_by_leader
-            removed = release.pruned if is_left else await prune_objects(self.context, release.pruned)
-        left = set(release.pruned) - set(removed)
+    def _with_pruned(self, plan: DeploymentPlan, release: ReleasePlan) -> DeploymentPlan:
+        """Return the plan without the removals of the objects that the release had to leave."""
+        if self.status.pruned is None:  # With --detach, the leader removes them once the new version is verified.
+            return plan
+        left = set(release.pruned) - set(self.status.pruned)
         payloads = (replace(each, verb="leave") if (each.noun, each.name) in left else each for each in plan.payloads)
         return replace(plan, payloads=tuple(payloads))
 
     async def check_is_current(self, stack: str) -> None:
         """Raise Conflict if the options expect another latest release. The leader checks that again."""
         if self.options.follows is not None:
-            with suppress(Unimplemented):
-                check_is_latest(self.options.follows, await self.context.client.releases.list(stack))
+            check_is_latest(self.options.follows, await self.context.client.releases.list(stack))
 
     async def _print_summary(
         self, file: StackFile, app: SourceDeploySettings, plan: DeploymentPlan, programs: Programs
@@ -312,12 +304,12 @@ class Deployment:
                 "warning: the stack is too large to be recorded as a release, so this command must run until its end"
             )
         else:
-            with suppress(Unimplemented):
+            with suppress(Unimplemented):  # The leader is in safe mode, or a manager still runs 0.5.0.
                 started = await context.client.releases.start(plan)
         if started is None:
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
         else:
-            await save_builds(context, plan.stack, builds, is_update=self.options.updates_runtimes)
+            await save_builds(context, plan.stack, builds)
             await self._follow(started, plan)
         context.output.on_interrupt = ""
         for name in self.status.awaiting_promotion:
@@ -368,7 +360,7 @@ class Deployment:
         if path is not None:
             return replace(plan, check_path=path, is_path_chosen=True)
         releases = self.context.client.releases
-        with suppress(Unimplemented, NotFound):
+        with suppress(NotFound):
             history = () if plan.restores else await releases.list(plan.stack)
             last = next((each for each in reversed(history) if not each.is_partial), None)
             earlier = None if last is None else (await releases.get(plan.stack, last.number)).plan
@@ -391,12 +383,9 @@ class Deployment:
             f"stopped waiting; the cluster continues release {release.number}. Run `swarmctl stack history "
             f"{release.stack}` to see its outcome"
         )
-        # The leader keeps the order, so this client needs to wait for a job only if it has work to do afterward.
-        if not self.options.wait and (plan.backups or plan.pruned):
-            stored = (await self.context.client.releases.get(release.stack, release.number)).plan
-            self._is_finished_by_leader = stored is not None and bool(stored.backups or stored.pruned)
-        # An application's deployment also waits, to report the outcome of its release command.
-        leaves_jobs = self._is_finished_by_leader and (plan.is_rollback or not plan.is_app)
+        # The leader keeps the order of the steps. An application's deployment still waits for its release command, to
+        # report the outcome.
+        leaves_jobs = plan.is_rollback or not plan.is_app
 
         def is_shown(event: ReleaseEvent) -> bool:
             return self.options.wait or not (event.is_verifying or (leaves_jobs and event.waits_for))
@@ -415,9 +404,7 @@ class Deployment:
                         f"history {release.stack}` to see the outcome"
                     )
                 errors = tuple(each for each in self.status.errors if not each.service and each.code != Code.CONFLICT)
-                self.status = ReleaseStatus(
-                    applied=len(plan.steps), has_backups=self._is_finished_by_leader, errors=errors
-                )
+                self.status = ReleaseStatus(applied=len(plan.steps), errors=errors)
                 return
         for error in self.status.errors:
             replay.show(ReleaseEvent(error=error))  # Its event may have been lost with the leader.

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
-from contextlib import suppress
 
 from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.features.releases.core.steps import has_step_result
 from swarmbus.features.releases.records import PlanAction, Release, ReleasePlan, ReleaseState, ReleaseStatus
-from swarmbus.kit.errors import Unimplemented
 from swarmbus.kit.messages.control import Filters, TaskList
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service, Task
@@ -33,10 +31,10 @@ async def describe_failed_release(context: Context, plan: ReleasePlan, status: R
         return []
     listed = await context.client.tasks.list_with_specs(Filters(service_ids=tuple(each.id for each in services)))
     ready = {each.id for each in await context.client.nodes.list() if each.status.state is NodeState.READY}
-    is_first = not any(step.old is not None for step in plan.all_steps)
-    with suppress(Unimplemented):
-        history = await context.client.releases.list(plan.stack)
-        is_first = is_first or (bool(history) and not any(map(_has_worked, history)))
+    history = await context.client.releases.list(plan.stack)
+    is_first = all(step.old is None for step in plan.all_steps) or (
+        bool(history) and not any(map(_has_worked, history))
+    )
     return list(_describe(plan, status, services, listed, ready, is_first=is_first))
 
 

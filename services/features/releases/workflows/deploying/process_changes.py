@@ -11,7 +11,6 @@ from swarmbus.features.releases.records import PlanAction, ReleasePlan
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, to_release_steps
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
-from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
@@ -64,13 +63,7 @@ async def release_process_changes(deployment: Deployment, plan: DeploymentPlan, 
         previous_variables=release.previous_variables or VariableChanges(values={}),
         watch_s=None if any(map(starts_tasks, steps)) else 0.0,
     )
-    if release.variables is not None:
-        try:
-            if release.steps:
-                await deployment.release(release)
-                return
-        except InvalidArgument as error:  # A leader of version 0.4.0 doesn't store the changes itself.
-            if not error.has_unknown_field("StartReleaseRequest.plan.variables"):
-                raise
+    if release.variables is not None and not release.steps:
         await store_changes(deployment.context.client, plan.stack, release.variables)
-    await deployment.release(replace(release, variables=None))
+        release = replace(release, variables=None)
+    await deployment.release(release)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from swarmbus.features.releases.records import ReleaseState
-from swarmbus.kit.errors import NotFound, Unimplemented
+from swarmbus.kit.errors import NotFound
 from swarmbus.operations.context import Context
 
 
@@ -18,7 +18,7 @@ def hash_notice(text: str) -> int:
 async def select_new_notices(context: Context, stack: str, notices: Sequence[str]) -> Sequence[str]:
     """An operator's plan can claim any notice, so a warning about data or access must not be one."""
     releases = context.client.releases
-    with suppress(Unimplemented, NotFound):
+    with suppress(NotFound):
         for release in reversed(await releases.list(stack)):
             if release.state is ReleaseState.SUCCEEDED and not release.is_partial:
                 plan = (await releases.get(stack, release.number)).plan

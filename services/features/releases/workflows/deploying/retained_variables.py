@@ -16,7 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config, Service
 from swarmbus.kit.model.security.generated_secrets import collect_generated_secrets
@@ -100,7 +100,7 @@ async def _has_unused_data(context: Context, app: str) -> bool:
     _, known = await _find_record(context, app)
     if _ELSEWHERE in known or any(map(_UNTIL.fullmatch, known)):
         return True
-    with suppress(PermissionDenied, Unimplemented):
+    with suppress(PermissionDenied):
         volumes = await list_local_volumes(context.client)
         return any(each.name.startswith((f"{app}_", *known)) for each in volumes)
     return True

@@ -20,7 +20,7 @@ from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.task_data_part import (
     TaskDataPart,
 )
-from swarmbus.kit.errors import Conflict, NotFound, SwarmError, Unimplemented
+from swarmbus.kit.errors import Conflict, NotFound, SwarmError
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.attachments import describe_entry
 from swarmbus.kit.model.objects import Service
@@ -161,7 +161,7 @@ async def _update_processes(
 
 
 async def _list_releases(context: Context, app: str, *, after: int) -> list[records.Release]:
-    with suppress(Unimplemented, NotFound):
+    with suppress(NotFound):
         return [each for each in await context.client.releases.list(app) if each.number > after]
     return []
 

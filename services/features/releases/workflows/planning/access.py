@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.releases.workflows.planning.plan import Access, DeploymentPlan
-from swarmbus.kit.errors import NotFound, PermissionDenied, Unimplemented
+from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.security.claims import Claims
@@ -74,7 +74,7 @@ def hash_inputs(file: StackFile) -> dict[str, _Item]:
 
 async def _fetch_known_inputs(client: Client, stack: str) -> tuple[str, ...]:
     """Return the inputs of the last deployment. For an admin, an operator's deployment doesn't count."""
-    with suppress(Unimplemented, NotFound, PermissionDenied):
+    with suppress(NotFound, PermissionDenied):
         for release in reversed(await client.releases.list(stack)):
             if not (release.is_partial or release.restores):
                 reply = await client.releases.get(stack, release.number)

@@ -75,7 +75,7 @@ async def admit_plan(
         )
     await check_new_domains(client, plan, chosen_domains, is_admin=user.role is UserRole.ADMIN)
     exposed = (await client.services.check_deployment(replace(request, drops_protections=is_confirmed))).exposed_volumes
-    checked = set() if exposed is None else {each.name for each in request.services}
+    checked = {each.name for each in request.services}
     if user.role is UserRole.ADMIN and (unchecked := tuple(_list_unchecked_volumes(plan, checked))):
         operators = (each for each in await client.users.list() if each.role is UserRole.OPERATOR)
         if any(not each.stacks or matches_any_stack(plan.stack, each.stacks) for each in operators):
@@ -86,7 +86,7 @@ async def admit_plan(
 
 
 def _list_unchecked_volumes(plan: DeploymentPlan, checked: set[str]) -> Iterator[ExposedVolume]:
-    """Yield the volumes of the services that become admin-only, if the leader is too old or the plan too large."""
+    """Yield the volumes of the services that become admin-only, if the plan is too large for the leader's check."""
     for step in plan.steps:
         if step.name not in checked and step.spec:
             yield from estimate_exposed_volumes(step.spec, step.old)

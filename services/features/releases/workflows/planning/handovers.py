@@ -6,12 +6,11 @@ The previous writer stops first. If it would keep running, the deployment is rej
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 
 from swarmbus.client.client import Client
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
-from swarmbus.kit.errors import FailedPrecondition, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
 from swarmbus.kit.model.workloads.writers import (
@@ -61,10 +60,8 @@ async def check_unlisted_writers(
 async def _was_in_file(client: Client, file: StackFile, service: str) -> bool:
     """Return whether a release deployed a service from files with the same names."""
     source = ", ".join(name for name, _ in file.sources)
-    with suppress(Unimplemented):
-        releases = await client.releases.list(file.name)
-        return any(parse_release_files(each.source) == source and service in each.images for each in releases)
-    return False
+    releases = await client.releases.list(file.name)
+    return any(parse_release_files(each.source) == source and service in each.images for each in releases)
 
 
 async def fetch_volume_notices(client: Client, steps: Sequence[ServiceStep]) -> list[str]:

@@ -7,7 +7,6 @@ option. A rollback of code keeps an application's variables, settings, and scale
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -37,7 +36,7 @@ from swarmbus.features.releases.workflows.stack.versions import (
     rolled_back_spec,
     without_version_labels,
 )
-from swarmbus.kit.errors import FailedPrecondition, NotFound, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.port_protections import describe_kept_protections, keep_protections
@@ -74,9 +73,7 @@ async def roll_back_stack(
     await deployment.check_is_current(stack)
     services = await list_stack_services(context, stack, with_retained=True)
     existing = [each for each in services if not is_retained(each.spec.annotations)]
-    history: Sequence[records.Release] = ()
-    with suppress(Unimplemented):
-        history = await context.client.releases.list(stack)
+    history = await context.client.releases.list(stack)
     if not existing and not (history and history[-1].state is records.ReleaseState.FAILED):
         only_retained = f"stack {stack} has only retained services, which a rollback never changes"
         raise FailedPrecondition(only_retained) if services else NotFound(f"there is no stack {stack!r}")

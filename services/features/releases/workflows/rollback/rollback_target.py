@@ -27,7 +27,7 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.stack.last_applied import file_settable_spec
 from swarmbus.features.releases.workflows.stack.options import load_stack
 from swarmbus.features.releases.workflows.stack.versions import parse_image_version
-from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError, Unavailable, Unimplemented
+from swarmbus.kit.errors import FailedPrecondition, NotFound, SwarmError, Unavailable
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.ids import NetworkId
@@ -250,7 +250,7 @@ def _get_content(
 
 async def has_only_failed(context: Context, app: str) -> bool:
     """Return whether the history is complete, and has no release that may have worked."""
-    with suppress(Unimplemented, NotFound):
+    with suppress(NotFound):
         history = await context.client.releases.list(app)
         is_complete = bool(history) and history[0].number == 1 and history[0].source != BASELINE_SOURCE
         return is_complete and all(each.state in _FAILED for each in history)

@@ -23,7 +23,7 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
-from swarmbus.kit.errors import SwarmError, Unimplemented
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.context import Context
@@ -84,7 +84,7 @@ async def record_migration(
         async with asyncio.timeout(RECORD_TIMEOUT_S):
             while progress.status is None or progress.status.state.is_active:
                 progress = await client.releases.follow(release, progress.cursor)
-    except (Unimplemented, TimeoutError):
+    except TimeoutError:
         return
     except SwarmError as error:
         note(f"warning: the migration was not recorded as a release: {error}")

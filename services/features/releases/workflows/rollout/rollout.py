@@ -1,6 +1,6 @@
 """Runs a release: performs the requests and actions of its state machine (``core/rollout``), and decides nothing.
 
-The leader runs a rollout. A client runs it only if the leader can't, as in a cluster of an earlier version.
+The leader runs a rollout. A client runs it only if the leader can't, as in safe mode.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from typing import Final
 from swarmbus.features.releases.build_records import BuildRecord, pack_build
 from swarmbus.features.releases.core.build_log import BuildLog
 from swarmbus.features.releases.records import ReleaseState
-from swarmbus.kit.errors import PermissionDenied, SwarmError, Unimplemented
+from swarmbus.kit.errors import PermissionDenied, SwarmError
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax.image_names import split_image
@@ -34,16 +34,15 @@ async def collect_build_logs(context: Context, stack: str) -> AsyncIterator[Buil
         raise
 
 
-async def save_builds(context: Context, stack: str, records: Iterable[BuildRecord], *, is_update: bool = False) -> None:
-    """Store records, or print a warning. An earlier leader causes one only if the user requested newer versions."""
+async def save_builds(context: Context, stack: str, records: Iterable[BuildRecord]) -> None:
+    """Store records, or print a warning."""
     for record in records:
         try:
             async with asyncio.timeout(SAVE_TIMEOUT_S):
                 await context.client.releases.save_build(stack, record)
         except (SwarmError, TimeoutError) as error:
-            is_old = isinstance(error, Unimplemented)
-            if record.digest and (is_update or not is_old):
-                reason = "a manager runs an earlier version" if is_old else str(error) or "the leader didn't respond"
+            if record.digest:
+                reason = str(error) or "the leader didn't respond"
                 context.output.print_to_stderr(
                     f"warning: the build's log and versions were not saved, so the next build may use others: {reason}"
                 )
@@ -52,7 +51,7 @@ async def save_builds(context: Context, stack: str, records: Iterable[BuildRecor
 async def fetch_input_digests(context: Context, stack: str, image: str) -> set[str]:
     """Return the digests of the inputs that are known to produce an image."""
     if digest := split_image(image)[2]:
-        with suppress(Unimplemented, PermissionDenied):  # A viewer can plan, but can't read the records.
+        with suppress(PermissionDenied):  # A viewer can plan, but can't read the records.
             return {each.input_digest for each in await context.client.releases.list_builds(stack, [digest])} - {""}
     return set()
 
@@ -68,7 +67,7 @@ async def fetch_pins(
     stack, names = owners[0].annotations.labels.get(STACK_LABEL, ""), {each.annotations.name for each in owners}
     images = [x.spec.task.container.image for x in await list_stack_services(context, stack) if x.name in names]
     found: dict[bool, dict[str, str]] = {}
-    with suppress(Unimplemented, PermissionDenied):  # A viewer can plan, but can't read the records.
+    with suppress(PermissionDenied):  # A viewer can plan, but can't read the records.
         good = [each for each in await context.client.releases.list(stack) if each.state is ReleaseState.SUCCEEDED]
         images += (image for each in reversed(good) for name, image in each.images.items() if name in names)
         for digest in filter(None, dict.fromkeys(split_image(each)[2] for each in images)):
