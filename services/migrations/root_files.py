@@ -1,7 +1,7 @@
 """Gives a task's user the files that root owns in a volume. Version 0.5.0 and earlier could run the task as root.
 
 This isn't in the list of steps, because the old task may write such files until it is replaced, and a restore of a
-snapshot brings them back. The process driver calls it just before it starts a task, when the previous one has exited.
+snapshot recreates them. The process driver calls it just before it starts a task, when the previous one has exited.
 """
 
 from __future__ import annotations

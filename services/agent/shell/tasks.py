@@ -169,6 +169,11 @@ class TaskRunner:
                 self._dispatch_task_event(entry, StartManagingTask())
         self._log.info("resumed managing stored tasks after agent start", tasks=len(stored), orphans=len(self._orphans))
 
+    def restart(self, entry: ManagedTask, reason: str) -> None:
+        """Shut down a task, so that the leader replaces it without counting a failure."""
+        self._log.info("restarting task", task=entry.task.id, reason=reason)
+        self._dispatch_task_event(entry, DesiredStateChanged(TaskState.SHUTDOWN))
+
     async def release(self, driver: str) -> None:
         """Stop using a driver that is being unloaded. Its tasks keep running, and wait for it to be loaded again."""
         for entry in [entry for entry in self.entries.values() if entry.spec.task.driver == driver]:

@@ -32,6 +32,7 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.migrations import image_stores
 from tests.support.fakes.scripted_dispatcher import (
     NODE,
     describe_tasks,
@@ -329,6 +330,19 @@ def test_restarted_agent_adopts_tasks_without_restarting_them(tmp_path: Path) ->
                 await world.open()
                 await world.dispatcher.saw(task_id(1), TaskState.RUNNING)
                 assert world.dispatcher.state(task_id(2)) is TaskState.RUNNING
+
+    run_async(scenario())
+
+
+def test_shutdown_that_migration_stored_overrides_assignment(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with one_world(tmp_path) as world:
+            async with world.agent():
+                world.dispatcher.assign(make_task(), specs=(make_spec(),))
+                await world.dispatcher.saw(ONE, TaskState.RUNNING)
+            image_stores._request_shutdown(tmp_path, ONE)
+            async with world.agent():
+                assert not (await world.dispatcher.saw(ONE, TaskState.SHUTDOWN)).error
 
     run_async(scenario())
 
