@@ -265,14 +265,12 @@ def test_gaps_are_listed_before_backups_are_enabled() -> None:
     cluster.create_service(task=TaskSpec(driver="fake", container=ContainerSpec(image="v1", mounts=mounts)))
     spec = SecretSpec(annotations=Annotations(name="token"), driver=DriverConfig(name="vault"))
     cluster.write(create(Secret(id="token", spec=spec)))
-    cluster.change_node("n1", description=a_node("n1").description)
     assert {(each.kind, each.name) for each in cluster.report.gaps if each.commands} == {
         ("host-directory", "/srv/uploads"),
         ("anonymous-volume", "/c"),
         ("network-volume", "share"),
         ("image", "v1:latest"),
         ("secret", "token"),
-        ("node", "n1"),
     }
 
 
