@@ -304,7 +304,7 @@ class Deployment:
                 "warning: the stack is too large to be recorded as a release, so this command must run until its end"
             )
         else:
-            with suppress(Unimplemented):  # The leader is in safe mode, or a manager still runs 0.5.0.
+            with suppress(Unimplemented):  # The leader is in safe mode, for which 0.5.0 uses this error.
                 started = await context.client.releases.start(plan)
         if started is None:
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
