@@ -9,12 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
-from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.wire.codec import decode, encode
 from swarmbus.migrations.stored_tasks import execute, has_exited, iter_prepared, read_container
 
 _COMMANDS: Final = frozenset({("swarmctl", "image", "serve"), ("swarmctl", "image", "serve-stacks")})
@@ -33,7 +32,7 @@ def upgrade(state_dir: Path) -> None:
 
 def _request_shutdown(state_dir: Path, task_id: str) -> None:
     for (stored,) in execute(state_dir, "SELECT task FROM tasks WHERE id = ?", task_id):
-        with suppress(InvalidArgument):
-            task = decode(Task, stored)
+        with suppress(ValueError, msgspec.DecodeError):
+            task = msgspec.msgpack.decode(stored, type=Task)
             task = replace(task, desired_state=max(task.desired_state, TaskState.SHUTDOWN))
-            execute(state_dir, "UPDATE tasks SET task = ? WHERE id = ?", encode(task), task_id)
+            execute(state_dir, "UPDATE tasks SET task = ? WHERE id = ?", msgspec.msgpack.encode(task), task_id)

@@ -9,10 +9,8 @@ from typing import Any
 
 import msgspec
 
-from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import SpecVersion
 from swarmbus.kit.model.specs import ContainerSpec
-from swarmbus.kit.wire.codec import decode
 
 
 class _Isolation(msgspec.Struct):
@@ -46,8 +44,8 @@ def read_container(state_dir: Path, task_id: str) -> ContainerSpec:
     """Return a task's container, or an empty one if the task is unknown."""
     query = "SELECT spec FROM tasks JOIN specs ON specs.id = spec_id WHERE tasks.id = ?"
     for (spec,) in execute(state_dir, query, task_id):
-        with suppress(InvalidArgument):
-            return decode(SpecVersion, spec).task.container
+        with suppress(ValueError, msgspec.DecodeError):
+            return msgspec.msgpack.decode(spec, type=SpecVersion).task.container
     return ContainerSpec()
 
 
