@@ -19,7 +19,6 @@ import hashlib
 import itertools
 import os
 import re
-import time
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -29,7 +28,7 @@ from msgspec.structs import replace
 
 from swarmbus.addons.images.space_requests import AgentSocket, SpaceLimit, SpaceRequest
 from swarmbus.kit.errors import ResourceExhausted
-from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.clock import SystemClock, poll_blocking
 from swarmbus.kit.runtime.files import make_directory, sync_directory
 
 DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
@@ -291,16 +290,14 @@ def is_leased(modified_at: float, now: float) -> bool:
 @contextmanager
 def lock_directory(root: Path, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[None]:
     """Hold the lock under which a store's blobs are added, leased, and deleted. Raises TimeoutError."""
-    deadline = SystemClock().monotonic() + timeout_s
     descriptor = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        while True:
+        for _ in poll_blocking(timeout_s, _LOCK_RETRY_S):
             with suppress(BlockingIOError):
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
-            if SystemClock().monotonic() >= deadline:
-                raise TimeoutError(errno.ETIMEDOUT, "another process has locked the image store", str(root))
-            time.sleep(_LOCK_RETRY_S)  # noqa: TID251 - flock has no timeout
+        else:
+            raise TimeoutError(errno.ETIMEDOUT, "another process has locked the image store", str(root))
         yield
     finally:
         os.close(descriptor)

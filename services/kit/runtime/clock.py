@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
 from typing import Protocol
 
 
@@ -21,3 +22,12 @@ class SystemClock:
 
     def wall(self) -> float:
         return time.time()
+
+
+def poll_blocking(timeout_s: float, interval_s: float) -> Iterator[None]:
+    """Pace a ``for`` loop in a thread or a program without an event loop, as ``polling.Poll`` does."""
+    deadline = time.monotonic() + timeout_s
+    yield
+    while time.monotonic() < deadline:
+        time.sleep(interval_s)
+        yield

@@ -23,6 +23,7 @@ from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Role
 from swarmbus.kit.model.typed_data.node_reports import TUNNEL, has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 from swarmbus.operations.provision import remote_install, remote_repair
 from swarmbus.operations.provision.host_python import upload_python
@@ -250,12 +251,10 @@ async def wait_for_node(
     context: Context, node_id: str, until: Callable[[Node], bool], timeout_s: float, timeout_message: str
 ) -> Node:
     """Return a node as soon as it meets a condition; raises DeadlineExceeded with the message ``timeout_message``."""
-    deadline = context.clock.monotonic() + timeout_s
-    while context.clock.monotonic() < deadline:
+    async for _ in Poll(context.clock, timeout_s, CHECK_INTERVAL_S):
         with suppress(SwarmError):  # Retry after an error, because the manager may be restarting.
             if until(node := await context.client.nodes.get(node_id)):
                 return node
-        await asyncio.sleep(CHECK_INTERVAL_S)
     # If no manager responds, this call raises that error, which is more useful than the timeout message.
     await context.client.nodes.list()
     raise DeadlineExceeded(timeout_message)

@@ -16,6 +16,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import choose_node
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import find_public_hosts
 
@@ -43,11 +44,12 @@ class DomainStatus(Value, frozen=True, kw_only=True):
 
 async def list_domains(context: Context, app: str, *, awaited: Collection[str]) -> list[DomainStatus]:
     """Return a site's hosts, including those of its stack file. Wait briefly for the certificates of ``awaited``."""
-    site, deadline = await fetch_site(context, app), context.clock.monotonic() + CERTIFICATE_TIMEOUT_S
-    states = await _fetch_certificate_states(context, site)
-    while any(states[x][0] == "pending" for x in states.keys() & awaited) and context.clock.monotonic() < deadline:
-        await asyncio.sleep(POLL_INTERVAL_S)
+    site = await fetch_site(context, app)
+    states = {}
+    async for _ in Poll(context.clock, CERTIFICATE_TIMEOUT_S, POLL_INTERVAL_S):
         states = await _fetch_certificate_states(context, site)
+        if all(states[x][0] != "pending" for x in states.keys() & awaited):
+            break
     nodes, public = await context.client.nodes.list(stale=True), await find_public_hosts(context, [site.spec])
     node = choose_node(nodes, get_effective_ports(site.spec)[-1].ingress.nodes, public)
     target = public.get(node.id, node.status.addr) if node else ""

@@ -6,7 +6,6 @@ Database servers aren't changed, so they keep running, and their backups stay ad
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -34,6 +33,7 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_REQUIREMENTS
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.kit.state.state import StoreState
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_stored_spec, find_confinement_conflicts
 from swarmbus.operations.context import Context
@@ -158,18 +158,15 @@ async def _check_current_nodes(context: Context, app: str, services: Sequence[Se
 
 async def _wait_for_old_tasks(context: Context, versions: Mapping[ServiceId, int]) -> None:
     """Wait until no task has one of these spec versions or an earlier one, because it keeps its service admin-only."""
-    deadline = context.clock.monotonic() + OLD_TASKS_TIMEOUT_S
-    while versions:
+    if not versions:
+        return
+    old = []
+    async for _ in Poll(context.clock, OLD_TASKS_TIMEOUT_S, POLL_INTERVAL_S):
         tasks = await context.client.tasks.list(Filters(service_ids=tuple(versions)))
         old = [x.id for x in tasks if x.spec_version <= versions[x.service_id] and x.status.state <= TaskState.RUNNING]
         if not old:
             return
-        if context.clock.monotonic() >= deadline:
-            context.output.print_to_stderr(
-                f"warning: operators must wait until these unconfined tasks exit: {', '.join(old)}"
-            )
-            return
-        await asyncio.sleep(POLL_INTERVAL_S)
+    context.output.print_to_stderr(f"warning: operators must wait until these unconfined tasks exit: {', '.join(old)}")
 
 
 async def _check_outcome(context: Context, app: str, services: Sequence[Service]) -> None:

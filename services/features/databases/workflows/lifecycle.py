@@ -73,6 +73,7 @@ from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_REQUIREMENTS, is_confined
 from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import find_pinned_copy, list_volume_copies
 from swarmbus.operations.task_replacements import explain_failed_start
@@ -531,12 +532,10 @@ async def store_service(client: Client, stored: Service | None, spec: ServiceSpe
 
 
 async def wait_for_server_node(context: Context, database: Database) -> NodeId | None:
-    deadline = context.clock.monotonic() + PLACEMENT_WAIT_S
-    while context.clock.monotonic() < deadline:
+    async for _ in Poll(context.clock, PLACEMENT_WAIT_S, POLL_S):
         for task in sorted(await context.client.services.tasks(database.name), key=lambda each: each.slot):
             if task.node_id is not None and task.desired_state <= TaskState.RUNNING:
                 return task.node_id
-        await asyncio.sleep(POLL_S)
     return None
 
 
@@ -553,15 +552,14 @@ async def stop_service(context: Context, name: str) -> None:
 
 async def wait_until_stopped(context: Context, name: str) -> None:
     """Wait until a service has no task that may be running, except on nodes that are down."""
-    service, deadline = await find_service(context.client, name), context.clock.monotonic() + STOP_WAIT_S
-    while service is not None:
+    if (service := await find_service(context.client, name)) is None:
+        return
+    async for _ in Poll(context.clock, STOP_WAIT_S, POLL_S):
         up = {each.id for each in await context.list_nodes() if each.status.state is not NodeState.DOWN}
         tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
         if all(each.status.state.terminal or each.node_id not in up for each in tasks):
             return
-        if context.clock.monotonic() > deadline:
-            raise FailedPrecondition(f"service {name} has not stopped: run `swarmctl why {name}`")
-        await asyncio.sleep(POLL_S)
+    raise FailedPrecondition(f"service {name} has not stopped: run `swarmctl why {name}`")
 
 
 async def wait_until_ready(context: Context, database: Database, *, timeout_s: float | None = None) -> None:
@@ -703,14 +701,11 @@ async def find_server_task(context: Context, database: Database) -> Task:
     server = await find_service(context.client, database.name)
     if not database.instance.generation:
         return await _find_running_task(context, database, server)
-    deadline = context.clock.monotonic() + FAILOVER_WAIT_S
-    while True:
+    async for _ in Poll(context.clock, FAILOVER_WAIT_S, 2 * POLL_S):
         await _find_running_task(context, database, server)
         if primary := await _select_primary(context, database, await list_members(context, database)):
             return primary
-        if context.clock.monotonic() > deadline:
-            raise _build_no_primary_error(database)
-        await asyncio.sleep(2 * POLL_S)
+    raise _build_no_primary_error(database)
 
 
 async def list_members(context: Context, database: Database) -> list[Task]:

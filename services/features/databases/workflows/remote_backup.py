@@ -67,6 +67,7 @@ from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations import system_services
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import find_pinned_copy
@@ -251,8 +252,10 @@ async def wait_for_backup(context: Context, database: Database) -> None:
 
 
 async def _wait_for_job(context: Context, database: Database, job: Service | None) -> None:
-    deadline, has_reported = context.clock.monotonic() + BACKUP_WAIT_S, False
-    while job is not None and context.clock.monotonic() < deadline:
+    if job is None:
+        return
+    has_reported = False
+    async for _ in Poll(context.clock, BACKUP_WAIT_S, 5 * lifecycle.POLL_S):
         tasks = await context.client.tasks.list(Filters(service_ids=(job.id,)))
         is_due = bool(job.spec.task.force_update) and not tasks
         # A retry waits in the state READY.
@@ -262,7 +265,6 @@ async def _wait_for_job(context: Context, database: Database, job: Service | Non
         if not has_reported:
             has_reported = True
             context.output.print_to_stderr(f"waiting for the backup of {database.name} to finish")
-        await asyncio.sleep(5 * lifecycle.POLL_S)
 
 
 async def back_up_now(context: Context, database: Database) -> bool:

@@ -7,7 +7,6 @@ starts it again.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -44,6 +43,7 @@ from swarmbus.kit.model.status.volume_availability import get_node_display_name
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.runtime.polling import Poll, retry
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
@@ -232,14 +232,13 @@ async def remove_downloads(context: Context, name: str) -> None:
 async def remove_volume(context: Context, name: str) -> None:
     """Delete every copy of a volume that no task uses. A copy on a node that is down is abandoned, with a warning."""
     await remove_volume_readers(context, name)
-    key, deadline = VolumeKey(engine="", name=name), context.clock.monotonic() + REPORT_WAIT_S
+    key = VolumeKey(engine="", name=name)
     nodes = {each.id: each for each in await context.list_nodes()}
     ready = {each.id for each in nodes.values() if each.status.state is NodeState.READY}
     # Removing the record of an unreported volume would leave its files on the node.
-    while any(not x.volume.held.made_at and x.volume.node_id in ready for x in await list_volume_copies(context, key)):
-        if context.clock.monotonic() > deadline:
+    async for _ in Poll(context.clock, REPORT_WAIT_S, lifecycle.POLL_S):
+        if all(x.volume.held.made_at or x.volume.node_id not in ready for x in await list_volume_copies(context, key)):
             break
-        await asyncio.sleep(lifecycle.POLL_S)
     for entry in await list_volume_copies(context, key):
         node_id = entry.volume.node_id
         is_abandoned = node_id not in ready or entry.volume.missing
@@ -273,14 +272,6 @@ def list_users(services: Sequence[Service], obj: Secret | Network) -> list[str]:
 
 async def _retry(context: Context, remove: Callable[[], Awaitable[object]]) -> None:
     """Repeat a removal while tasks that are stopping still hold the object."""
-    deadline = context.clock.monotonic() + RELEASE_WAIT_S
+    poll = Poll(context.clock, RELEASE_WAIT_S, 5 * lifecycle.POLL_S)
     with suppress(NotFound):
-        while True:
-            try:
-                await remove()
-            except (FailedPrecondition, InvalidArgument, DeadlineExceeded):
-                if context.clock.monotonic() > deadline:
-                    raise
-                await asyncio.sleep(5 * lifecycle.POLL_S)
-            else:
-                return
+        await retry(remove, poll, FailedPrecondition, InvalidArgument, DeadlineExceeded)

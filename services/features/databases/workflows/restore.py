@@ -14,7 +14,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from contextlib import suppress
 from enum import StrEnum
@@ -48,6 +47,7 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.stored.kinds import Journal, OperationKind, report_warning
 from swarmbus.operations.stored.submission import run_operation
@@ -323,8 +323,7 @@ async def _undo(context: Context, restore: Restore, journal: Journal[_Progress])
 
 async def read_restored_time(context: Context, new: Database) -> float | None:
     """Read the server's status file, which it writes soon after it has started."""
-    deadline = context.clock.monotonic() + STATUS_WAIT_S
-    while context.clock.monotonic() < deadline:
+    async for _ in Poll(context.clock, STATUS_WAIT_S, POLL_S):
         output = None
         with suppress(FailedPrecondition):
             task = await lifecycle.find_server_task(context, new)
@@ -335,7 +334,6 @@ async def read_restored_time(context: Context, new: Database) -> float | None:
         except FailedPrecondition as error:  # The server runs, so an error would only leave the restore unfinished.
             report_warning(context, f"the time of the last restored transaction is unknown: {error}")
             return None
-        await asyncio.sleep(POLL_S)
     return None
 
 

@@ -8,7 +8,6 @@ Invariant: a password stays valid until no attached service's task has it.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from functools import partial
 from math import inf
@@ -29,6 +28,7 @@ from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.operations.context import Context
 from swarmbus.operations.stored.kinds import Journal, OperationKind
@@ -157,8 +157,8 @@ async def _store(
 async def _wait_for_services(context: Context, database: Database, timeout_s: float = inf) -> str:
     """Wait until every task with the password has its current version, and return that version's ID."""
     name, client, reported = database.name, context.client, set[str]()
-    deadline = context.clock.monotonic() + timeout_s
-    while True:
+    waiting = set[str]()
+    async for _ in Poll(context.clock, timeout_s, _POLL_S):
         server = await client.services.get(name)
         current = rotation.get_password_id(server.spec, name)
         up = {each.id for each in await context.list_nodes() if each.status.state is not NodeState.DOWN}
@@ -170,12 +170,10 @@ async def _wait_for_services(context: Context, database: Database, timeout_s: fl
                 waiting.add(each.name)
         if not waiting:
             return current
-        if context.clock.monotonic() > deadline:
-            raise FailedPrecondition(f"{min(waiting)} can still need the old password, so {name} accepts both")
         if unreported := waiting - reported - {name}:
             context.output.print_to_stderr(f"waiting for the tasks of {', '.join(sorted(unreported))}")
         reported |= waiting
-        await asyncio.sleep(_POLL_S)
+    raise FailedPrecondition(f"{min(waiting)} can still need the old password, so {name} accepts both")
 
 
 ROTATION: Final = OperationKind(

@@ -32,6 +32,7 @@ from swarmbus.kit.model.status.remedy import host_script, swarmctl
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations import http_requests
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -138,9 +139,8 @@ class _ServiceCheck:
 
     async def _wait_until_converged(self) -> str:
         """Return the reason that the service doesn't run, or an empty string."""
-        clock, timeout_s = self._context.clock, GUESS_TIMEOUT_S if self._was_broken else START_TIMEOUT_S
-        deadline = clock.monotonic() + self._retry_for_s
-        while True:
+        reason, timeout_s = "", GUESS_TIMEOUT_S if self._was_broken else START_TIMEOUT_S
+        async for _ in Poll(self._context.clock, self._retry_for_s, RETRY_S):
             try:
                 async with asyncio.timeout(timeout_s):
                     await self._context.client.services.wait(self._service.id, stable_s=STABLE_S)
@@ -149,12 +149,10 @@ class _ServiceCheck:
             except SwarmError as error:
                 if is_transient(error) or isinstance(error, NotFound):
                     raise
-                # All services start together, so one can crash until another one is ready.
-                if clock.monotonic() >= deadline:
-                    return str(error)
-                await asyncio.sleep(RETRY_S)
+                reason = str(error)  # All services start together, so one can crash until another one is ready.
             else:
                 return ""
+        return reason
 
     async def _wait_for_site(self, address: PublishedAddress, path: str) -> HttpResult:
         clock = self._context.clock

@@ -9,7 +9,6 @@ Another client can deploy a writer at any time, so the check for other writers i
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -56,6 +55,7 @@ from swarmbus.kit.model.workloads.completion import Completion, get_permitted_co
 from swarmbus.kit.model.workloads.constraints import has_returned, is_on_standby
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.kit.runtime.ids import SystemIds
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
 
@@ -446,11 +446,10 @@ class Cutover(DeploymentObserver):
 
     async def _poll(self, list_pending: Callable[[], Awaitable[Collection[str]]], timeout_s: float) -> Collection[str]:
         """Wait until no service is pending, and return those that still are at the deadline."""
-        deadline = self._context.clock.monotonic() + timeout_s
-        while pending := await list_pending():
-            if self._context.clock.monotonic() >= deadline:
+        pending: Collection[str] = ()
+        async for _ in Poll(self._context.clock, timeout_s, POLL_S):
+            if not (pending := await list_pending()):
                 break
-            await asyncio.sleep(POLL_S)
         return pending
 
 

@@ -13,6 +13,7 @@ from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.syntax.image_names import without_digest
 from swarmbus.kit.model.workloads.one_off_tasks import START_TIMEOUT_S
 from swarmbus.kit.runtime.ids import SystemIds
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 
 POLL_S: Final = 0.25
@@ -78,14 +79,13 @@ async def _try_pull(context: Context, pull: Pull, stack: str) -> Pulled | PullFa
 async def _pull(context: Context, pull: Pull, stack: str) -> Pulled | PullFailure:
     services = context.client.services
     name = f"{stack[:48]}_pull-{SystemIds().new('pull')[-8:]}"
-    deadline = context.clock.monotonic() + START_TIMEOUT_S
+    poll = Poll(context.clock, START_TIMEOUT_S, POLL_S)
     try:
         service = await services.create(build_pull_spec(pull, name))
-        while (result := get_pull_result(await services.tasks(service.id))) is None:
-            if context.clock.monotonic() >= deadline:
-                return PullFailure(f"the pull did not finish in {START_TIMEOUT_S:g} s")
-            await asyncio.sleep(POLL_S)
-        return result
+        async for _ in poll:
+            if (result := get_pull_result(await services.tasks(service.id))) is not None:
+                return result
+        return PullFailure(f"the pull did not finish in {START_TIMEOUT_S:g} s")
     finally:
         with suppress(SwarmError):  # The leader also removes the service.
             await services.remove(name)

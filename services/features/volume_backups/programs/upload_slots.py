@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import fcntl
 import os
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
-from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.clock import poll_blocking
 
 _HOST_BYTES_PER_SLOT: Final = 1 << 30
 _WAIT_S: Final = 20.0
@@ -28,15 +27,11 @@ def count_upload_slots() -> int:
 @contextmanager
 def hold_upload_slot(cache: Path, slots: int, wait_s: float = _WAIT_S) -> Iterator[bool]:
     """Wait for a slot, and yield whether this process has one."""
-    clock, is_held = SystemClock(), False
-    deadline = clock.monotonic() + wait_s
+    is_held = False
     with ExitStack() as stack:
         with suppress(OSError):  # The disk may be full.
             file = stack.enter_context((cache / "upload-slots").open("ab"))
-            while (
-                not (is_held := any(_lock_byte(file, each) for each in range(slots))) and clock.monotonic() < deadline
-            ):
-                time.sleep(_POLL_S)  # noqa: TID251 - polls the locks
+            is_held = any(_lock_byte(file, each) for _ in poll_blocking(wait_s, _POLL_S) for each in range(slots))
         yield is_held
 
 

@@ -66,6 +66,7 @@ from swarmbus.kit.model.storage.local_volumes import (
 from swarmbus.kit.model.syntax.time_format import format_time_ago, format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
+from swarmbus.kit.runtime.polling import Poll, retry
 from swarmbus.operations import system_services
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.local_volumes import find_pinned_copy, format_unavailable_suffix, list_volume_copies
@@ -376,26 +377,16 @@ async def list_reported_volume_copies(context: Context, key: VolumeKey) -> list[
 
 async def wait_for_volume(context: Context, key: VolumeKey, node_id: NodeId) -> None:
     """Wait until a node reports a volume, because only then can the volume be removed."""
-    end = context.clock.monotonic() + VOLUME_WAIT_S
-    while all(each.node_id != node_id for each in await list_reported_volume_copies(context, key)):
-        if context.clock.monotonic() > end:
-            raise DeadlineExceeded(f"the node did not report the restored volume {key.name}")
-        await asyncio.sleep(CHECK_INTERVAL_S)
+    async for _ in Poll(context.clock, VOLUME_WAIT_S, CHECK_INTERVAL_S):
+        if any(each.node_id == node_id for each in await list_reported_volume_copies(context, key)):
+            return
+    raise DeadlineExceeded(f"the node did not report the restored volume {key.name}")
 
 
 async def remove_when_unused(context: Context, remove: Callable[[], Awaitable[object]]) -> None:
     """Remove a volume or a network as soon as no task uses it."""
-    end = context.clock.monotonic() + VOLUME_WAIT_S
     with suppress(NotFound):
-        while True:
-            try:
-                await remove()
-            except FailedPrecondition:
-                if context.clock.monotonic() > end:
-                    raise
-                await asyncio.sleep(CHECK_INTERVAL_S)
-            else:
-                return
+        await retry(remove, Poll(context.clock, VOLUME_WAIT_S, CHECK_INTERVAL_S), FailedPrecondition)
 
 
 async def _find_backup(context: Context, volume: str, options: RestoreOptions) -> tuple[VolumeKey, BackupSelection]:

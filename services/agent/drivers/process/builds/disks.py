@@ -24,6 +24,7 @@ from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.host.system_commands import run_program
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.polling import Poll
 
 IMAGE: Final = "build.ext4"
 BALLAST: Final = "ballast"
@@ -128,11 +129,10 @@ class BuildDisks:
 
         The kernel unmounts it with the task's last process, which can exit after the task is reported as exited.
         """
-        deadline = self._clock.monotonic() + TIMEOUT_S
-        while await _run("losetup", "--associated", str(image)):
-            if self._clock.monotonic() >= deadline:
-                raise TimeoutError("it is still mounted")
-            await asyncio.sleep(_UNMOUNT_POLL_S)
+        async for _ in Poll(self._clock, TIMEOUT_S, _UNMOUNT_POLL_S):
+            if not await _run("losetup", "--associated", str(image)):
+                return
+        raise TimeoutError("it is still mounted")
 
     def _list_active(self) -> list[Path]:
         return list(self._tasks_dir.glob(f"*/{IMAGE}"))

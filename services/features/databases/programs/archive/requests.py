@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import select
 import socket
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -17,7 +16,7 @@ import msgspec
 from swarmbus.features.databases.task_contract import Program
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.clock import poll_blocking
 
 SOCKET_FILE: Final = "archiver.sock"
 """Relative to the task's working directory, whose path can be too long for a socket."""
@@ -39,13 +38,9 @@ class _Reply(Value, frozen=True, kw_only=True):
 
 def send_request(request: Request) -> str:
     """Wait for the outcome and return its description. Raises FailedPrecondition or Unavailable."""
-    clock = SystemClock()
-    deadline = clock.monotonic() + _START_TIMEOUT_S
     with socket.socket(socket.AF_UNIX) as connection:
-        while connection.connect_ex(SOCKET_FILE):
-            if clock.monotonic() > deadline:
-                raise Unavailable("the archiver is not running in this task")
-            time.sleep(0.1)  # noqa: TID251 - waits for the archiver's socket
+        if all(connection.connect_ex(SOCKET_FILE) for _ in poll_blocking(_START_TIMEOUT_S, 0.1)):
+            raise Unavailable("the archiver is not running in this task")
         connection.settimeout(_REPLY_TIMEOUT_S)
         line = b""
         with suppress(ConnectionError), connection.makefile("rb") as replies:

@@ -6,7 +6,6 @@ import base64
 import http.client
 import subprocess
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import Final
@@ -24,7 +23,7 @@ from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.task import build_environment, log
 from swarmbus.features.databases.records import MEMBERS
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
-from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.clock import SystemClock, poll_blocking
 
 _READY_TIMEOUT_S: Final = 15.0
 _TIMEOUT_S: Final = 120.0
@@ -85,11 +84,9 @@ def _hand_over(task: MemberTask, wanted: int | None) -> int:
 
 def _poll(timeout_s: float) -> Iterator[SharedState]:
     """Yield the store's state repeatedly, unless the store doesn't respond."""
-    end = SystemClock().monotonic() + timeout_s
-    while SystemClock().monotonic() < end:
+    for _ in poll_blocking(timeout_s, _POLL_INTERVAL_S):
         if (state := read_state()) is not None:
             yield state
-        time.sleep(_POLL_INTERVAL_S)  # noqa: TID251 - polls the member state
 
 
 def _choose_target(task: MemberTask, wanted: int | None) -> tuple[int, int]:
