@@ -1,4 +1,8 @@
-"""Sends a plain HTTP/1.1 request to a service, or only connects to it, over a connection of the caller's choice."""
+"""Sends a plain HTTP/1.1 request to a service, or only connects to it, over a connection of the caller's choice.
+
+h11 doesn't parse the response, because it rejects headers that browsers accept. The status of such a response would be
+lost, and a server error would pass as a response in another protocol.
+"""
 
 from __future__ import annotations
 

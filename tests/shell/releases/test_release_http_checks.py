@@ -114,6 +114,16 @@ def test_rejected_public_host_does_not_hide_server_error_for_node_address(monkey
     assert run_async(http_check.send_http_request(None, "task", address, "/", 5)) == HttpResult("/", 500, "Error")
 
 
+@pytest.mark.parametrize("header", [b"Bad Name: x", b"Transfer-Encoding: identity", b"Content-Length: many"])
+def test_server_error_with_invalid_header_keeps_its_status(header: bytes) -> None:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield b"HTTP/1.1 500 Error\r\n%b\r\n\r\n" % header
+
+    address = PublishedAddress(service="web", port=PortConfig(target_port=80), host="", is_http=True)
+    request = http_requests.follow_redirects(lambda _: http_requests.read_response(chunks()), address, "/", 5)
+    assert run_async(request) == HttpResult("/", 500, "Error")
+
+
 @pytest.mark.parametrize(("connections", "is_open"), [(("silent", "closed"), False), (("silent", "silent"), True)])
 def test_silent_port_is_open_only_when_second_connection_stays_open(
     connections: tuple[str, ...], is_open: bool

@@ -159,7 +159,7 @@ def test_webhook_triggers_poll_only_when_signed(body: str, secret: bytes, header
 
     async def send() -> None:
         reader = asyncio.StreamReader()
-        reader.feed_data(f"POST /shop HTTP/1.1\r\n{header}\r\n{body}".encode())
+        reader.feed_data(f"POST /shop HTTP/1.1\r\nHost: hooks.test\r\n{header}\r\n{body}".encode())
         await receiver.serve(reader, writer)
 
     run_async(send())

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import Callable
 from contextlib import closing, suppress
 from http import HTTPStatus
 from typing import Final
 
+import h11
+
+from swarmbus.kit.runtime.telemetry.http_server import read_next_http_event
+
 TIMEOUT_S: Final = 10.0
 CONNECTIONS_MAX: Final = 32
-_READ_BYTES: Final = 1 << 16
 
 
 class WebhookReceiver:
@@ -21,7 +24,7 @@ class WebhookReceiver:
         self._slots = asyncio.Semaphore(CONNECTIONS_MAX)
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(OSError, EOFError, ValueError, asyncio.LimitOverrunError):
+        with closing(writer), suppress(OSError, h11.ProtocolError):
             if not self._slots.locked():
                 async with self._slots, asyncio.timeout(TIMEOUT_S):
                     status = await self._handle(reader)
@@ -30,12 +33,13 @@ class WebhookReceiver:
                     await writer.drain()
 
     async def _handle(self, reader: asyncio.StreamReader) -> HTTPStatus:
-        request, *lines = (await reader.readuntil(b"\r\n\r\n")).split(b"\r\n")
-        headers = {name.lower(): value.strip() for name, _, value in (each.partition(b":") for each in lines)}
-        mac = hmac.new(secret := self.secret, digestmod="sha256")
-        async for chunk in _read_body(reader, headers):
-            mac.update(chunk)
-        if not request.startswith(b"POST "):
+        http = h11.Connection(h11.SERVER)
+        if not isinstance(request := await read_next_http_event(http, reader), h11.Request):
+            return HTTPStatus.BAD_REQUEST
+        headers, mac = dict(request.headers), hmac.new(secret := self.secret, digestmod="sha256")
+        while isinstance(event := await read_next_http_event(http, reader), h11.Data):
+            mac.update(event.data)
+        if request.method != b"POST":
             return HTTPStatus.METHOD_NOT_ALLOWED
         digest = mac.hexdigest().encode()
         proofs = {b"x-hub-signature-256": b"sha256=" + digest, b"x-gitea-signature": digest, b"x-gitlab-token": secret}
@@ -43,13 +47,3 @@ class WebhookReceiver:
             return HTTPStatus.FORBIDDEN
         self._trigger()
         return HTTPStatus.OK
-
-
-async def _read_body(reader: asyncio.StreamReader, headers: Mapping[bytes, bytes]) -> AsyncIterator[bytes]:
-    is_chunked = b"transfer-encoding" in headers
-    while True:
-        size = int(await reader.readline(), 16) if is_chunked else int(headers.get(b"content-length", 0))
-        for left in range(size, 0, -_READ_BYTES):
-            yield await reader.readexactly(min(left, _READ_BYTES))
-        if not is_chunked or not await reader.readline() or not size:
-            return
