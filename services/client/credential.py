@@ -16,7 +16,7 @@ from swarmbus.kit.model.objects import ManagerPeer, Node
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.files import write_atomic
-from swarmbus.kit.runtime.text_files import convert_to_utf8
+from swarmbus.kit.runtime.text_files import decode_bytes
 
 
 class Credential(Value, frozen=True, kw_only=True, tag_field="type", tag="swarmbus-credential"):
@@ -71,7 +71,7 @@ def read_credential(data: bytes, source: str) -> Credential:
     Raises InvalidArgument, with ``source`` as the file name in the message.
     """
     try:
-        return msgspec.json.decode(convert_to_utf8(data), type=Credential)
+        return msgspec.json.decode(decode_bytes(data, "strict"), type=Credential)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         hint = "an admin can create one with `swarmctl user create NAME --role ROLE --output FILE`"
         raise InvalidArgument.at(source, f"is not a valid credential: {str(error)[:200]}", hint=hint) from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.cluster_specs import ExternalCa
-from swarmbus.kit.runtime.text_files import convert_to_utf8, read_file
+from swarmbus.kit.runtime.text_files import decode_bytes, read_file
 
 PATH = "external_ca"
 FORM = "protocol=cfssl,url=https://HOST:PORT/api/v1/cfssl/sign,cacert=FILE"
@@ -35,7 +35,7 @@ def read_external_ca(text: str) -> ExternalCa:
 
 def _read_file_field(path: str) -> bytes:
     try:
-        return convert_to_utf8(read_file(path))
+        return decode_bytes(read_file(path)).encode()
     except OSError as error:
         reason = f"refers to {path}, which cannot be read: {error.strerror}"
         raise InvalidArgument.at(PATH, reason, hint="specify a file on this host") from None

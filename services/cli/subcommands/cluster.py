@@ -32,7 +32,7 @@ from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.paused_activities import Activity, with_resumed
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.validation.validate import validate_cluster_spec
-from swarmbus.kit.runtime.text_files import convert_to_utf8, read_file
+from swarmbus.kit.runtime.text_files import decode_bytes, read_file
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.flags.log_driver import changed_log_driver
 
@@ -225,7 +225,7 @@ async def _rotate_root_ca(context: Context, flags: argparse.Namespace) -> None:
 
 def _read_pem_file(path: str) -> bytes:
     try:
-        return convert_to_utf8(read_file(path))
+        return decode_bytes(read_file(path)).encode()
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}", "specify a PEM file") from None
 

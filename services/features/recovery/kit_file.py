@@ -26,7 +26,7 @@ from swarmbus.features.recovery.records import derive_key_id, derive_kit_digest
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.files import sync_directory
-from swarmbus.kit.runtime.text_files import convert_to_utf8, format_secret_path, read_file, read_stream
+from swarmbus.kit.runtime.text_files import decode_bytes, format_secret_path, read_file, read_stream
 
 KIT_BYTES_MAX: Final = 128 << 10
 _VERSION: Final = "1"
@@ -98,7 +98,7 @@ def read_kit(path: Path | str) -> Kit:
         content = read_stream(sys.stdin.buffer, KIT_BYTES_MAX) if path == "-" else read_file(path, KIT_BYTES_MAX)
     except OSError as error:
         raise InvalidArgument(f"cannot read the recovery kit from {name}: {error.strerror}") from None
-    return parse_kit(convert_to_utf8(content).decode(errors="replace"), name)
+    return parse_kit(decode_bytes(content), name)
 
 
 def find_existing_kit(path: Path) -> Kit | None:

@@ -6,9 +6,9 @@ report it like any other unreadable file.
 
 from __future__ import annotations
 
-import codecs
 import errno
 import io
+import json
 import os
 import re
 import sys
@@ -22,7 +22,6 @@ FILE_BYTES_MAX: Final = 32 << 20
 """The default limit, which is enough for the lock files of large projects."""
 LINE_CHARACTERS_MAX: Final = 64 << 10
 _CHUNK_BYTES: Final = 1 << 20
-_UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _ROOT: Final[ContextVar[Path | None]] = ContextVar("root", default=None)
 
 
@@ -84,8 +83,7 @@ def read_input_line() -> str:
         # The encoding can be set only before the first read. After that, this call fails without blocking.
         with suppress(io.UnsupportedOperation):
             stdin.reconfigure(encoding=stdin.encoding, errors=stdin.errors)
-            if stdin.buffer.peek(2).startswith(_UTF16_MARKS):
-                stdin.reconfigure(encoding="utf-16")
+            stdin.reconfigure(encoding=json.detect_encoding(stdin.buffer.peek()), errors=stdin.errors)
     try:
         line = stdin.readline(LINE_CHARACTERS_MAX + 1).removeprefix("\ufeff")
     except UnicodeDecodeError:
@@ -111,15 +109,12 @@ def _file_too_large_error(limit: int) -> OSError:
     return OSError(errno.EFBIG, f"it is larger than {limit} bytes")
 
 
-def convert_to_utf8(content: bytes) -> bytes:
-    """Return text as UTF-8 without a byte order mark, for a parser of bytes, which reports any invalid content."""
-    if content.startswith(_UTF16_MARKS):
-        return content.decode("utf-16", errors="replace").encode()
-    return content.removeprefix(codecs.BOM_UTF8)
+def decode_bytes(content: bytes, errors: str = "replace") -> str:
+    """Return text without its byte order mark. By default, the caller's parser reports any invalid content."""
+    return content.decode(json.detect_encoding(content), errors)
 
 
 def decode_text(content: bytes) -> str:
     """Decode a file's bytes and normalize its line endings. Raises UnicodeDecodeError."""
-    encoding = "utf-16" if content.startswith(_UTF16_MARKS) else "utf-8-sig"
-    text = content.decode(encoding).replace("\r\n", "\n")
+    text = decode_bytes(content, "strict").replace("\r\n", "\n")
     return text if "\n" in text else text.replace("\r", "\n")

@@ -22,7 +22,7 @@ from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.kit.runtime.text_files import convert_to_utf8, format_secret_path, read_file
+from swarmbus.kit.runtime.text_files import decode_bytes, format_secret_path, read_file
 from swarmbus.web.config import WebSettings
 from swarmbus.web.shell.context import HandlerContext, ListenerKind
 from swarmbus.web.shell.engine import EngineProxy
@@ -233,7 +233,7 @@ def _read_token_file(path: Path | None) -> str:
     if path is None:
         return ""
     try:
-        token = convert_to_utf8(read_file(path)).decode(errors="replace")[:TOKEN_BYTES_MAX].strip()
+        token = decode_bytes(read_file(path))[:TOKEN_BYTES_MAX].strip()
     except OSError as error:
         raise InvalidArgument(f"cannot read the token file {format_secret_path(path)}: {error.strerror}") from None
     if not token:

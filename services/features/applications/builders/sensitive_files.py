@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from swarmbus.kit.runtime.text_files import convert_to_utf8
+from swarmbus.kit.runtime.text_files import decode_bytes
 
 READ_BYTES: Final = 64 << 10
 _KEY: Final = re.compile(rb"-----BEGIN (?:[A-Z0-9]+ )*PRIVATE KEY(?: BLOCK)?-----|PuTTY-User-Key-File-")
@@ -109,7 +109,7 @@ def contains_credentials(path: Path) -> bool:
     if _STORES.fullmatch(name):
         return True
     with path.open("rb") as file:
-        start = convert_to_utf8(file.read(READ_BYTES))
+        start = decode_bytes(file.read(READ_BYTES)).encode()
     if _SWARMBUS_SECRET.match(start):
         return True
     if _STARTS_WITH_KEY.match(start) or (_KEY_FILES.fullmatch(name) and _KEY.search(start)):

@@ -19,7 +19,7 @@ from swarmbus.features.applications.git.follow.settings import TOKEN_BYTES_MAX
 from swarmbus.features.applications.objects import FOLLOWER_CREDENTIAL
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.runtime.text_files import convert_to_utf8, format_secret_path, read_file, read_stream
+from swarmbus.kit.runtime.text_files import decode_bytes, format_secret_path, read_file, read_stream
 from swarmbus.operations.context import fetch_cluster_time
 from swarmbus.operations.stacks import check_stack_name
 
@@ -44,7 +44,7 @@ def _read_token(file: str) -> str:
         data = read_stream(sys.stdin.buffer, TOKEN_BYTES_MAX) if file == "-" else read_file(file, TOKEN_BYTES_MAX)
     except OSError as error:
         raise InvalidArgument.at("--token-file", f"cannot read {format_secret_path(file)}: {error.strerror}") from None
-    return convert_to_utf8(data).decode(errors="replace").strip()
+    return decode_bytes(data).strip()
 
 
 async def _follow(context: Context, flags: argparse.Namespace) -> None:
