@@ -13,9 +13,7 @@ import hashlib
 import os
 import ssl
 import sys
-import tarfile
 import threading
-import zipfile
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -176,7 +174,9 @@ async def _download_wheels(wheels: Sequence[LockedPackage], scratch: Path) -> No
 
     pip itself is a locked package, because an installation from the Debian package or from ``node add`` has none.
     """
-    await asyncio.to_thread(_extract_pip, scratch / "pip")
+    from swarmbus.kit.runtime.conda_package import extract_package  # noqa: PLC0415 - most commands don't need zstd
+
+    await asyncio.to_thread(extract_package, get_package_path(read_pip_lock()), scratch / "pip", str)
     command = (
         sys.executable, "-I", str(scratch / "pip" / "site-packages" / "pip"), "download", "--quiet", "--no-input",
         "--disable-pip-version-check", "--no-cache-dir", "--no-deps", "--only-binary=:all:",
@@ -192,22 +192,6 @@ async def _download_wheels(wheels: Sequence[LockedPackage], scratch: Path) -> No
             reason = done.stderr.strip().rpartition("\n")[2] or "the index has another file for that version"
             raise _build_download_error(wheel.file_name, reason, _WHEEL_HINT)
         _add_to_cache(scratch / wheel.file_name, wheel, _WHEEL_HINT)
-
-
-def _extract_pip(directory: Path) -> None:
-    """Extract pip's conda package, which is a ZIP file with the contents in a compressed tar archive."""
-    if sys.version_info >= (3, 14):
-        from compression import zstd  # noqa: PLC0415
-    else:
-        from backports import zstd  # noqa: PLC0415
-
-    with zipfile.ZipFile(get_package_path(read_pip_lock())) as package:
-        contents = next(name for name in package.namelist() if name.startswith("pkg-"))
-        with package.open(contents) as packed, zstd.open(packed) as stream, tarfile.open(None, "r|", stream) as archive:
-            for member in archive:
-                if member.isfile() and (file := archive.extractfile(member)) is not None:
-                    (directory / member.name).parent.mkdir(parents=True, exist_ok=True)
-                    (directory / member.name).write_bytes(file.read())
 
 
 def _list_missing_packages(packages: Sequence[LockedPackage]) -> list[LockedPackage]:

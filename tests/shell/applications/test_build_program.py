@@ -254,14 +254,15 @@ def test_large_source_is_rejected_before_node_is_used(node: LocalNode, monkeypat
     assert not node.steps
 
 
+@pytest.mark.parametrize("kind", [tarfile.REGTYPE, tarfile.DIRTYPE])
 @pytest.mark.parametrize("name", ["../outside", "{}/outside", "link/outside", "link"])
-def test_extraction_stays_in_its_directory(tmp_path: Path, name: str) -> None:
-    data, link = io.BytesIO(), tarfile.TarInfo("link")
-    link.type, link.linkname = tarfile.SYMTYPE, ".."
+def test_extraction_stays_in_its_directory(tmp_path: Path, name: str, kind: bytes) -> None:
+    data, link, member = io.BytesIO(), tarfile.TarInfo("link"), tarfile.TarInfo(name.format(tmp_path))
+    link.type, link.linkname, member.type = tarfile.SYMTYPE, "..", kind
     with tarfile.open(fileobj=data, mode="w:gz") as archive:
         archive.addfile(link)
-        archive.addfile(tarfile.TarInfo(name.format(tmp_path)))
-    with pytest.raises(InvalidArgument, match="outside the source"):
+        archive.addfile(member)
+    with pytest.raises(InvalidArgument, match="cannot extract the source"):
         source_archive.extract_source(io.BytesIO(data.getvalue()), tmp_path / "source")
     assert not (tmp_path / "outside").exists()
 

@@ -346,7 +346,7 @@ class AppCache(ImageCache):
     def _download_and_unpack_layer(self, digest: str, source: RegistryRepository, budget: UnpackLimitTracker) -> None:
         import tarfile  # noqa: PLC0415 - only nodes that run deployed applications need it
 
-        from swarmbus.kit.runtime.untrusted_tar import LimitedTarInfo, iter_members  # noqa: PLC0415
+        from swarmbus.kit.runtime.untrusted_tar import LimitedTarInfo, extract_member, iter_members  # noqa: PLC0415
 
         partial_dir, checked = self._create_partial_dir(self._layers_dir), set[PurePosixPath]()
         with TemporaryFile(dir=self._layers_dir) as packed:
@@ -360,7 +360,9 @@ class AppCache(ImageCache):
                 ) as archive:
                     for member in iter_members(archive):
                         budget.add(member.name, member.size)
-                        _extract_tar_member(archive, member, partial_dir, budget, checked)
+                        _check_member(member)
+                        mode = 0o755 if member.mode & stat.S_IXUSR else 0o644
+                        extract_member(archive, member, partial_dir, mode, checked, budget.add_directory)
             except tarfile.TarError as error:
                 raise Rejected(f"{source.display_name} is not a valid application: {error}") from error
         try:
@@ -508,40 +510,14 @@ def _detect_host_libc() -> str:
         return "musl"
 
 
-def _extract_tar_member(
-    archive: tarfile.TarFile,
-    member: tarfile.TarInfo,
-    folder: Path,
-    budget: UnpackLimitTracker,
-    checked: set[PurePosixPath],
-) -> None:
-    """Extract a file or link that stays inside the directory. Raises Rejected for anything else.
-
-    ``checked`` has the directories of earlier members. They remain directories, because no member replaces a path.
-    """
-    path = PurePosixPath(member.name)
-    if path.is_absolute() or ".." in path.parts or not path.parts:
-        raise Rejected(f"an application file is outside the application's directory: {member.name}")
-    target = folder / path
-    for parent in () if path.parent in checked else reversed(path.parents[:-1]):
-        if (folder / parent).is_symlink():
-            raise Rejected(f"an application file is below a symbolic link: {member.name}")
-        if not (folder / parent).is_dir():
-            budget.add_directory()
-            (folder / parent).mkdir(mode=0o755)
-    checked.add(path.parent)
+def _check_member(member: tarfile.TarInfo) -> None:
+    """Raise Rejected unless a member is a file, or a link that points inside the application's directory."""
     if member.issym():
-        link = PurePosixPath(member.linkname)
-        if link.is_absolute() or os.path.normpath(path.parent / link).startswith(".."):
+        link = PurePosixPath(member.name).parent / member.linkname
+        if link.is_absolute() or os.path.normpath(link).startswith(".."):
             raise Rejected(f"an application link points outside the application's directory: {member.name}")
-        target.symlink_to(member.linkname)
-        return
-    file = archive.extractfile(member) if member.isfile() else None
-    if file is None:
+    elif not member.isfile():
         raise Rejected(f"an application can contain only files and links: {member.name}")
-    with target.open("xb") as copy:
-        shutil.copyfileobj(file, copy)
-        os.fchmod(copy.fileno(), 0o755 if member.mode & stat.S_IXUSR else 0o644)
 
 
 def _reject_symlinked_directories(layer: Path, tree: Path, program: str) -> None:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import os
-import shutil
 import stat
 import tarfile
 from collections import Counter
 from collections.abc import Iterable
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import IO, Final
 
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.runtime.untrusted_tar import extract_member
 
 SOURCE_BYTES_MAX: Final = 500 << 20
 """The limit for the compressed source."""
@@ -45,23 +45,11 @@ def pack_source(directory: Path, names: Iterable[str], out: IO[bytes]) -> None:
 def extract_source(source: IO[bytes], directory: Path) -> list[str]:
     """Create a directory from an archive, and return the members' names. Nothing is written through a link."""
     directory.mkdir()
-    directory, names = directory.resolve(), []
+    checked = set[PurePosixPath]()
     with tarfile.open(fileobj=source, mode="r:gz") as archive:
-        for member in archive:
-            path = directory / member.name
-            if not path.is_relative_to(directory) or os.path.realpath(path) != str(path):
-                raise InvalidArgument.at("build", "a file is outside the source directory", ascii(member.name))
-            path.parent.mkdir(parents=True, exist_ok=True)
-            if member.issym():
-                path.symlink_to(member.linkname)
-            elif member.isdir():
-                path.mkdir(exist_ok=True)
-                path.chmod(member.mode & 0o777 | 0o700)
-            elif member.isreg() and (content := archive.extractfile(member)):
-                with path.open("xb") as file:
-                    shutil.copyfileobj(content, file)
-                path.chmod(member.mode & 0o777)
-            else:
-                raise InvalidArgument.at("build", "is not a regular file", ascii(member.name))
-            names.append(member.name)
-    return names
+        try:
+            for member in archive:
+                extract_member(archive, member, directory, member.mode & 0o777, checked)
+        except (tarfile.ExtractError, FileExistsError) as error:
+            raise InvalidArgument.at("build", f"cannot extract the source: {error}") from None
+        return archive.getnames()
