@@ -31,6 +31,7 @@ from typing import Final
 
 from swarmbus.addons.images.store import DIGEST, FULL, BlobStore, StoreFull
 from swarmbus.kit.errors import Internal, InvalidArgument, NotFound, ResourceExhausted, SwarmError, Unavailable
+from swarmbus.kit.runtime.blocking_http import open_response
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -229,26 +230,22 @@ class PeerBlobDownloader:
         connection = HTTPConnection(LOOPBACK, self._nodes, timeout=READ_TIMEOUT_S)
         try:
             headers = {"Range": f"bytes={download.bytes_received}-", FAILED_ATTEMPTS_HEADER: str(failed_attempts)}
-            connection.request("GET", f"/v2/{self._repository}/blobs/{digest}", headers=headers)
-            response = connection.getresponse()
-            content_range = _RANGE.fullmatch(response.getheader("Content-Range", ""))
-            if content_range is None or int(content_range[1]) != download.bytes_received:
-                return response.status == 503
-            size = int(content_range[2])
-            if download.size is None:
-                self.store.reserve_space(download.path, size, digest)
-                download.update_progress(size=size)
-            elif size != download.size:
-                return False
-            while chunk := response.read1(min(READ_BYTES, size - download.bytes_received) or 1):
-                os.pwrite(download.file, chunk, download.bytes_received)
-                download.update_progress(bytes_received=download.bytes_received + len(chunk))
+            with open_response(connection, f"/v2/{self._repository}/blobs/{digest}", headers=headers) as response:
+                content_range = _RANGE.fullmatch(response.getheader("Content-Range", ""))
+                if content_range is None or int(content_range[1]) != download.bytes_received:
+                    return response.status == 503
+                size = int(content_range[2])
+                if download.size is None:
+                    self.store.reserve_space(download.path, size, digest)
+                    download.update_progress(size=size)
+                elif size != download.size:
+                    return False
+                while chunk := response.read1(min(READ_BYTES, size - download.bytes_received) or 1):
+                    os.pwrite(download.file, chunk, download.bytes_received)
+                    download.update_progress(bytes_received=download.bytes_received + len(chunk))
         except (ConnectionError, TimeoutError, HTTPException):
             return False
-        else:
-            return True
-        finally:
-            connection.close()
+        return True
 
 
 def _as_swarm_error(error: SwarmError | OSError, digest: str) -> SwarmError:

@@ -8,6 +8,7 @@ from collections import Counter
 
 from msgspec import Struct, field
 
+from swarmbus.kit.runtime.blocking_http import open_response
 from swarmbus.kit.runtime.clock import SystemClock
 
 CLOCK = SystemClock()
@@ -68,11 +69,8 @@ class LoadGenerator:
     def _send_one_request(self, address: str) -> str | None:
         connection = http.client.HTTPConnection(address, self._port, timeout=TIMEOUT_S)
         try:
-            connection.request("GET", "/")
-            response = connection.getresponse()
-            response.read()
+            with open_response(connection, "/") as response:
+                response.read()
         except (OSError, http.client.HTTPException) as error:
             return type(error).__name__
-        finally:
-            connection.close()
         return None if response.status == http.client.OK else f"status {response.status}"

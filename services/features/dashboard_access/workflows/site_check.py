@@ -5,11 +5,11 @@ from __future__ import annotations
 import http.client
 import socket
 import ssl
-from contextlib import closing
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
 from swarmbus.features.dashboard_access.core.service import CLUSTER_HEADER, Site
+from swarmbus.kit.runtime.blocking_http import open_response
 
 TIMEOUT_S: Final = 5.0
 _UNKNOWN_ISSUER: Final = frozenset({18, 19, 20, 21})
@@ -59,7 +59,6 @@ def resolve_addresses(host: str) -> set[str]:
 
 
 def _request_page(site: Site, tls: ssl.SSLContext) -> tuple[int, str]:
-    with closing(http.client.HTTPSConnection(site.host, site.port, timeout=TIMEOUT_S, context=tls)) as connection:
-        connection.request("GET", "/")
-        with connection.getresponse() as response:
-            return response.status, response.getheader(CLUSTER_HEADER, "")
+    connection = http.client.HTTPSConnection(site.host, site.port, timeout=TIMEOUT_S, context=tls)
+    with open_response(connection, "/") as response:
+        return response.status, response.getheader(CLUSTER_HEADER, "")

@@ -15,7 +15,6 @@ import hashlib
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -42,6 +41,7 @@ from swarmbus.kit.model.syntax.image_names import (
     split_image,
 )
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.runtime.blocking_http import open_response
 from swarmbus.kit.runtime.files import READ_BYTES, read_chunks
 
 BUNDLE_BYTES: Final = 128 << 20
@@ -242,11 +242,9 @@ def _verify_chunks(chunks: Iterable[bytes], blob: _Blob) -> Iterator[bytes]:
 
 def _download(image: str, digest: str, bytes_max: int) -> Iterator[bytes]:
     """Yield a blob from the node's registry, which gets it from other nodes if necessary. Raises NotFound."""
-    stack = find_image_stack(image)
+    path = f"/v2/{encode_stack_name(find_image_stack(image) or 'cluster')}/backup/blobs/{digest}"
     try:
-        with closing(HTTPConnection(parse_registry_host(image), timeout=STALL_TIMEOUT_S)) as connection:
-            connection.request("GET", f"/v2/{encode_stack_name(stack or 'cluster')}/backup/blobs/{digest}")
-            response = connection.getresponse()
+        with open_response(HTTPConnection(parse_registry_host(image), timeout=STALL_TIMEOUT_S), path) as response:
             if response.status != HTTPStatus.OK:
                 raise NotFound(f"the image store responded with status {response.status} for blob {digest}")
             while bytes_max and (chunk := response.read(min(READ_BYTES, bytes_max))):

@@ -6,7 +6,7 @@ import json
 import re
 import socket
 from collections.abc import Iterable
-from contextlib import closing, suppress
+from contextlib import suppress
 from http.client import HTTPConnection, HTTPException
 from typing import Any
 from urllib.parse import quote
@@ -25,6 +25,7 @@ from swarmbus.features.swarm_migration.core.docker_objects import (
 )
 from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.runtime.blocking_http import open_response
 from swarmbus.spec.json import Json
 
 UNIX = "unix://"
@@ -146,14 +147,12 @@ class DockerSwarm:
             raise FailedPrecondition(f"{self.address} is not the socket of a Docker engine") from None
 
     def _send(self, path: str, body: Json | None = None, timeout_s: float = RESPONSE_TIMEOUT_S) -> bytes:
-        method, data = ("GET", None) if body is None else ("POST", json.dumps(body).encode())
+        data, connection = None if body is None else json.dumps(body).encode(), HTTPConnection("localhost")
         try:
-            with closing(HTTPConnection("localhost")) as connection:
-                connection.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+            with socket.socket(socket.AF_UNIX) as connection.sock:
                 connection.sock.settimeout(timeout_s)
                 connection.sock.connect(self.address.removeprefix(UNIX))
-                connection.request(method, path, data, {"Content-Type": "application/json"})
-                with connection.getresponse() as response:
+                with open_response(connection, path, data, {"Content-Type": "application/json"}) as response:
                     if response.status >= 300:
                         message = json.loads(response.read()).get("message")
                         raise EngineRejection(f"the Docker engine returned an error: {message}")

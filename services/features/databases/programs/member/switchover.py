@@ -7,7 +7,7 @@ import http.client
 import subprocess
 import threading
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -23,6 +23,7 @@ from swarmbus.features.databases.programs.server.connection import Connection
 from swarmbus.features.databases.programs.server.task import build_environment, log
 from swarmbus.features.databases.records import MEMBERS
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
+from swarmbus.kit.runtime.blocking_http import open_response
 from swarmbus.kit.runtime.clock import SystemClock, poll_blocking
 
 _READY_TIMEOUT_S: Final = 15.0
@@ -113,9 +114,8 @@ def _request_switchover(task: MemberTask, target: int) -> None:
     body = msgspec.json.encode({"leader": task.name, "candidate": get_member_name(target)})
     headers = {"Authorization": f"Basic {base64.b64encode(f'{API_USER}:{task.password}'.encode()).decode()}"}
     try:
-        with closing(http.client.HTTPConnection("127.0.0.1", task.api_port, timeout=_TIMEOUT_S)) as connection:
-            connection.request("POST", "/switchover", body, headers)
-            response = connection.getresponse()
+        connection = http.client.HTTPConnection("127.0.0.1", task.api_port, timeout=_TIMEOUT_S)
+        with open_response(connection, "/switchover", body, headers) as response:
             text = response.read().decode(errors="replace")
     except http.client.HTTPException as error:
         raise Unavailable(f"cannot switch over database {task.settings.name}: Patroni failed: {error!r}") from None
