@@ -46,6 +46,7 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.task_declarations import RestoreTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.files import make_directory, write_atomic
+from swarmbus.kit.runtime.host.system_commands import run_program
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -260,14 +261,7 @@ class VolumeCopyController:
         except OSError:
             return source_dir
         command = ("cp", "--archive", "--reflink=always", "--", str(source_dir), str(top))
-        process = await asyncio.create_subprocess_exec(*command, stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL)
-        try:
-            code = await process.wait()
-        except asyncio.CancelledError:
-            process.kill()
-            await process.wait()
-            raise
-        if code:
+        if (await run_program(command, None)).returncode:
             await _remove_directory(top)
             return source_dir
         self._clone.unlink(missing_ok=True)
