@@ -24,18 +24,18 @@ def read_external_ca(text: str) -> ExternalCa:
         raise InvalidArgument.at(PATH, "has no url field", hint=f"use {FORM}")
     options: dict[str, str] = {name: fields[name] for name in ("profile", "label") if name in fields}
     if "authkey" in fields:
-        options["auth_key"] = _read_file_field(fields["authkey"]).decode(errors="replace").strip()
+        options["auth_key"] = _read_file_field(fields["authkey"]).strip()
     return ExternalCa(
         protocol=fields.get("protocol", "cfssl"),
         url=fields["url"],
         options=options,
-        ca_cert=_read_file_field(fields["cacert"]) if "cacert" in fields else b"",
+        ca_cert=_read_file_field(fields["cacert"]).encode() if "cacert" in fields else b"",
     )
 
 
-def _read_file_field(path: str) -> bytes:
+def _read_file_field(path: str) -> str:
     try:
-        return decode_bytes(read_file(path)).encode()
+        return decode_bytes(read_file(path))
     except OSError as error:
         reason = f"refers to {path}, which cannot be read: {error.strerror}"
         raise InvalidArgument.at(PATH, reason, hint="specify a file on this host") from None
