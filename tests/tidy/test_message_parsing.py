@@ -41,6 +41,7 @@ OTHER_PROGRAMS = {
 NOT_MESSAGES = {"raft/member/member.py", "supervisor/settings_subprocess.py"}
 """The files in which ``message`` is a dictionary."""
 EXCEPTIONS = {
+    "kit/model/previous_release/status_parsing.py": "reads a status without a typed reason",
     "kit/model/status/status_text.py": "classifies text for display, and finds a canary that is paused without evidence",
     "kit/model/status/finding_text.py": "shortens findings for display",
     "kit/model/storage/backup_messages.py": "reads the results of backup tasks, which have no fields",

@@ -51,7 +51,6 @@ FROZEN = {
     "^nothing: $": ["kit/model/status/finding_text.py"],
     "^the host was restarted$": ["agent/taskd/task.py"],
     "^task: {}, and its exit status is not known$": ["agent/taskd/task.py"],
-    "^exited before it became healthy: {}$": ["agent/shell/health.py", "agent/drivers/docker/task.py"],
     "^bad: {}$": ["features/volume_backups/workflows/restore_tests.py"],
     "^user {} on {}$": ["dispatcher/shell/requests.py"],
     "^user {} ({}) on {}$": ["dispatcher/shell/requests.py"],

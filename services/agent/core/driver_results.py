@@ -25,6 +25,9 @@ class Exit:
     finished_at: float = 0.0
     """Wall-clock seconds; 0 when unknown."""
     message: str = ""
+    """Why the task exited, for users. It takes precedence over ``cause``."""
+    cause: Reason | None = None
+    """Why the task exited, if its code and signal don't explain that."""
     saved: tuple[SavedVolume, ...] = ()
     """For a backup task, the backups that exist after the task has finished."""
     warning: str = ""
@@ -47,22 +50,30 @@ class Exit:
         return None if self.signal is None else 128 + self.signal
 
     @property
+    def typed_reason(self) -> Reason | None:
+        """The reason why the exit isn't ``ok``, or None if it has no ``ReasonCode`` of its own."""
+        if self.message:
+            return None
+        if self.cause is not None:
+            return self.cause
+        if self.oom:
+            return Reason(code=ReasonCode.OUT_OF_MEMORY)
+        has_code = self.signal is None and self.code is not None
+        return Reason(code=ReasonCode.EXITED, exit_code=self.code) if has_code else None
+
+    @property
     def reason(self) -> str:
         """A human-readable reason why the exit isn't ``ok``."""
+        if (typed := self.typed_reason) is not None:
+            return format_reason(typed)
         if self.message:
             return self.message
-        if self.oom:
-            return format_reason(Reason(code=ReasonCode.OUT_OF_MEMORY))
-        if self.signal is not None:
-            return f"task: killed by signal {self.signal}"
-        if self.code is None:
-            return "task: exit status unknown"
-        return format_reason(Reason(code=ReasonCode.EXITED, exit_code=self.code))
+        return "task: exit status unknown" if self.signal is None else f"task: killed by signal {self.signal}"
 
 
 def build_node_exit(cause: ReasonCode) -> Exit:
     """Return the exit of a task that its node stopped. It has no exit code, so it never counts as a completion."""
-    return Exit(message=format_reason(Reason(code=cause)))
+    return Exit(cause=Reason(code=cause))
 
 
 def exit_from_code(code: int, *, oom_killed: bool, finished_at: float, message: str) -> Exit:

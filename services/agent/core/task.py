@@ -26,7 +26,9 @@ from swarmbus.agent.core.driver_results import NOT_OBSERVED, Exit, Handle, Obser
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, TaskStatus
+from swarmbus.kit.model.previous_release.status_compatibility import omit_unsupported_reason
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 
 RETRY_FIRST_S = 1.0
 RETRY_MAX_S = 30.0
@@ -148,6 +150,8 @@ class OperationFailed(Struct, frozen=True):
     """Whether this node lacks the disk space for the task's files."""
     is_polling: bool = False
     """Whether the retry checks a condition again, so that its delay doesn't grow."""
+    reason: Reason | None = None
+    """The typed form of ``message``, if it has one."""
 
 
 class Progress(Struct, frozen=True):
@@ -254,11 +258,8 @@ class TaskStateMachine:
         self._prepares_late = prepares_late
         self.task_id = task_id
         self._writes = writes
-        self._fault = ""
-        """An error that is reported as the task's failure only after the task has been stopped.
-
-        Empty if there is none.
-        """
+        self._fault: OperationFailed | None = None
+        """An error that is reported as the task's failure only after the task has been stopped."""
         self._desired = desired
         self.status = status
         self.handle = handle
@@ -283,7 +284,8 @@ class TaskStateMachine:
             case OperationFailed():
                 return self._on_operation_failed(now, event)
             case Progress(message):
-                return self._update_status(now, message=message, error=self.status.error) if self._operation else []
+                error, reason = self.status.error, self.status.reason
+                return self._update_status(now, message=message, error=error, reason=reason) if self._operation else []
             case Removed():
                 self._operation = None
                 return [StopTrackingTask()]
@@ -345,9 +347,11 @@ class TaskStateMachine:
             case Exited(exit=end) if end.ok:
                 report = self._transition(now, TaskState.COMPLETE, "finished", end=end, error=end.warning)
             case Exited(exit=end):
-                report = self._transition(now, TaskState.FAILED, "finished", end=end, error=end.reason)
+                report = self._transition(
+                    now, TaskState.FAILED, "finished", end=end, error=end.reason, reason=end.typed_reason
+                )
             case Stopped(exit=end) if self._fault:
-                fault, self._fault = self._fault, ""
+                fault, self._fault = self._fault, None
                 report = self._fail(now, fault, end)
             case Stopped(exit=end):
                 report = self._transition(now, TaskState.SHUTDOWN, "shutdown", end=end)
@@ -372,23 +376,24 @@ class TaskStateMachine:
                 # Nothing runs, so the task's replacement doesn't have to wait for an engine that is down.
                 return self._on_operation_succeeded(now, Stopped(None))
             self._schedule_retry(now, event.retry_after_s)
-            return self._update_status(now, error=event.message)
+            return self._update_status(now, error=event.message, reason=event.reason)
         if not self._writes or event.exit is not None or event.is_stopped:
-            return [
-                self._fail(now, event.message, event.exit, is_disk_full=event.is_disk_full),
-                *self._advance_toward_desired_state(now),
-            ]
+            return [self._fail(now, event, event.exit), *self._advance_toward_desired_state(now)]
         if operation is DriverOperation.SHUTDOWN:
             self._schedule_retry(now, 0.0)
-            return self._update_status(now, error=event.message)
-        self._fault, self._attempts = event.message, 0
-        return [*self._update_status(now, error=event.message), *self._advance_toward_desired_state(now)]
+            return self._update_status(now, error=event.message, reason=event.reason)
+        self._fault, self._attempts = event, 0
+        return [
+            *self._update_status(now, error=event.message, reason=event.reason),
+            *self._advance_toward_desired_state(now),
+        ]
 
-    def _fail(self, now: EventTime, error: str, end: Exit | None, *, is_disk_full: bool = False) -> ReportTaskStatus:
+    def _fail(self, now: EventTime, failure: OperationFailed, end: Exit | None) -> ReportTaskStatus:
         state = TaskState.REJECTED if self.status.state < TaskState.STARTING else TaskState.FAILED
-        return self._transition(
-            now, state, NO_DISK_SPACE_MESSAGE if is_disk_full else state.name.lower(), end=end, error=error
-        )
+        message, reason = state.name.lower(), failure.reason
+        if failure.is_disk_full:
+            message, reason = NO_DISK_SPACE_MESSAGE, Reason(code=ReasonCode.NO_DISK_SPACE, detail=failure.message)
+        return self._transition(now, state, message, end=end, error=failure.message, reason=reason)
 
     def _schedule_retry(self, now: EventTime, at_least_s: float) -> None:
         delay_s = back_off_s(self._attempts, first_s=RETRY_FIRST_S, max_s=RETRY_MAX_S)
@@ -428,6 +433,7 @@ class TaskStateMachine:
         observed: Observed = NOT_OBSERVED,
         end: Exit | None = None,
         error: str = "",
+        reason: Reason | None = None,
     ) -> ReportTaskStatus:
         assert state > self.status.state, (
             f"{self.task_id}: cannot move from {self.status.state.name} back to {state.name}"
@@ -439,18 +445,26 @@ class TaskStateMachine:
             timestamp=max(now.wall, status.timestamp),
             message=message,
             error=error,
-            reason=None,
+            reason=omit_unsupported_reason(reason),
             exit_code=status.exit_code if end is None else end.status,
             saved=status.saved if end is None else end.saved,
         )
         return ReportTaskStatus(self.status, self.handle)
 
     def _update_status(
-        self, now: EventTime, *, observed: Observed = NOT_OBSERVED, message: str = "", error: str = ""
+        self,
+        now: EventTime,
+        *,
+        observed: Observed = NOT_OBSERVED,
+        message: str = "",
+        error: str = "",
+        reason: Reason | None = None,
     ) -> list[Action]:
         """Update the status without a state transition, and report it only if it changed."""
         status = _add_runtime_info_to_status(self.status, observed)
-        status = msgspec.structs.replace(status, message=message or status.message, error=error, reason=None)
+        status = msgspec.structs.replace(
+            status, message=message or status.message, error=error, reason=omit_unsupported_reason(reason)
+        )
         if status == self.status and observed is NOT_OBSERVED:
             return []
         self.status = msgspec.structs.replace(status, timestamp=max(now.wall, status.timestamp))

@@ -26,6 +26,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import ClassVar, Protocol, runtime_checkable
 
+from msgspec.structs import replace
+
 from swarmbus.agent.core.cleanup import Retention, StorageUsage
 from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.driver_results import Exit, Handle, Observed
@@ -33,13 +35,15 @@ from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
 from swarmbus.agent.core.volume_locks import EngineMounts
 from swarmbus.agent.drivers.task_ports import PortRange
-from swarmbus.kit.errors import Code, SwarmError
+from swarmbus.kit.errors import NO_DETAILS, Code, Details, SwarmError
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.messages.session import PortAccess
 from swarmbus.kit.model.ids import ClusterId, NodeId, TaskId
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.specs import Resources
 from swarmbus.kit.model.states import LogStream, MountType
+from swarmbus.kit.model.status.reasons import Reason
+from swarmbus.kit.model.status.status_text import BEFORE_HEALTHY, format_reason
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -58,6 +62,7 @@ __all__ = [
     "EngineVolumes",
     "ExecSession",
     "Exit",
+    "ExitedBeforeHealthy",
     "Failed",
     "Filesystem",
     "Fingerprint",
@@ -621,10 +626,14 @@ class DriverError(SwarmError):
     """Base class of the errors that driver operations raise.
 
     Unless a subclass specifies otherwise, the error is permanent. The task becomes REJECTED if it hasn't reached the
-    STARTING state yet, and FAILED if it has.
+    STARTING state yet, and FAILED if it has. If the message is a ``Reason``, the task's status gets it with its text.
     """
 
     code = Code.FAILED_PRECONDITION
+
+    def __init__(self, message: str | Reason, details: Details = NO_DETAILS) -> None:
+        super().__init__(message if isinstance(message, str) else format_reason(message), details)
+        self.reason = None if isinstance(message, str) else message
 
 
 class Rejected(DriverError):
@@ -648,9 +657,17 @@ class NoSpace(Rejected):
 class Failed(DriverError):
     """The task exited or never became ready."""
 
-    def __init__(self, message: str, end: Exit | None = None) -> None:
+    def __init__(self, message: str | Reason, end: Exit | None = None) -> None:
         super().__init__(message)
         self.end = end
+
+
+class ExitedBeforeHealthy(Failed):
+    """The task exited before it first passed its health check."""
+
+    def __init__(self, end: Exit) -> None:
+        reason = end.typed_reason
+        super().__init__(BEFORE_HEALTHY + end.reason if reason is None else replace(reason, before_healthy=True), end)
 
 
 class Temporary(DriverError):
@@ -658,7 +675,7 @@ class Temporary(DriverError):
 
     code = Code.UNAVAILABLE
 
-    def __init__(self, message: str, *, retry_after_s: float = 1.0) -> None:
+    def __init__(self, message: str | Reason, *, retry_after_s: float = 1.0) -> None:
         super().__init__(message)
         self.retry_after_s = retry_after_s
 

@@ -32,6 +32,7 @@ from swarmbus.agent.drivers.api import (
     DriverContext,
     ExecSession,
     Exit,
+    ExitedBeforeHealthy,
     Failed,
     Fingerprint,
     Handle,
@@ -257,7 +258,7 @@ class FakeController:
             return
         if self._get_task_record().phase is _FakeTaskPhase.ENDED:
             end = self._get_task_record().exit()
-            raise Failed(f"exited before it became healthy: {end.reason}", end)
+            raise ExitedBeforeHealthy(end)
 
     async def inspect(self) -> Observed:
         """Return simulated runtime details."""

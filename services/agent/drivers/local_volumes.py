@@ -16,7 +16,6 @@ from swarmbus.agent.drivers.api import Rejected
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
-from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.storage.local_volumes import is_volume_name
 from swarmbus.kit.runtime.files import make_directory
 
@@ -85,7 +84,7 @@ def should_create_bind_source(mount: Mount) -> bool:
 def build_missing_directory_error(path: str, node: str) -> Rejected:
     """Return the error for a bind mount that lacks its data. ``node`` last had the data, and is empty for this node."""
     code = ReasonCode.DIRECTORY_MISSING if node else ReasonCode.DIRECTORY_LOST
-    return Rejected(format_reason(Reason(code=code, subject=node, detail=path)))
+    return Rejected(Reason(code=code, subject=node, detail=path))
 
 
 def _create_bind_source(index: int, mount: Mount, set_owner: SetOwner) -> None:

@@ -20,7 +20,6 @@ from swarmbus.agent.drivers import api
 from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.taskd.wire import FULL_ERRORS
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.model.previous_release.status_parsing import parse_task_error
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
 
 DISK_RETRY_S = 1.0
@@ -78,9 +77,9 @@ async def _wait_until_ready(
 ) -> Event:
     try:
         await health.wait_until_healthy(controller, container, on_stop)
-    except api.Failed as error:
+    except api.ExitedBeforeHealthy as error:
         # A migration often has its application's health check, which never passes. As in Docker, it completes anyway.
-        if error.end is not None and error.end.ok and parse_task_error(str(error)).before_healthy:
+        if error.end is not None and error.end.ok:
             return Exited(error.end)
         raise
     return BecameReady(await controller.inspect())
@@ -88,21 +87,24 @@ async def _wait_until_ready(
 
 def error_to_event(error: Exception, operation: DriverOperation) -> Event | None:
     """Return the task event for an error, or None if the error is unexpected."""
+    reason = error.reason if isinstance(error, api.DriverError) else None
     match error:
         case api.AlreadyPrepared():
             return Prepared()
         case api.Temporary():
-            return OperationFailed(str(error), retry_after_s=error.retry_after_s, is_polling=isinstance(error, Blocked))
+            return OperationFailed(
+                str(error), retry_after_s=error.retry_after_s, is_polling=isinstance(error, Blocked), reason=reason
+            )
         case MissingDependency():
             return OperationFailed(str(error), retry_after_s=0.0)
         case TimeoutError():
             return OperationFailed(f"{operation} timed out", retry_after_s=0.0)
         case api.Failed():
-            return OperationFailed(str(error), exit=error.end)
+            return OperationFailed(str(error), exit=error.end, reason=reason)
         case api.NoSpace() if operation is DriverOperation.PREPARE:
             return OperationFailed(str(error), is_stopped=True, is_disk_full=True)
         case SwarmError():
-            return OperationFailed(str(error))
+            return OperationFailed(str(error), reason=reason)
         case OSError():
             # Retry if the disk or a kernel table is full, because space may become available later.
             return OperationFailed(str(error), retry_after_s=DISK_RETRY_S if error.errno in FULL_ERRORS else None)

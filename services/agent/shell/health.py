@@ -22,7 +22,6 @@ from swarmbus.agent.shell.port_locator import PortLocator, list_listening_ports
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.specs import ContainerSpec
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
-from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -70,13 +69,13 @@ class HealthCheckRunner:
         finally:
             self._starting_tasks -= 1
         if end is not None:
-            raise api.Failed(f"exited before it became healthy: {end.reason}", end)
+            raise api.ExitedBeforeHealthy(end)
         if reason:
             if isinstance(parse_probe(container), probes.TcpProbe):
                 reason += await _describe_listening_ports(controller)
             on_stop()
             end = await _stop_task_and_wait(controller, container)
-            raise api.Failed(format_reason(Reason(code=ReasonCode.NEVER_HEALTHY, detail=reason)), end)
+            raise api.Failed(Reason(code=ReasonCode.NEVER_HEALTHY, detail=reason), end)
 
     async def wait_for_exit(
         self, controller: api.Controller, container: ContainerSpec, on_stop: Callable[[], None] = lambda: None

@@ -34,7 +34,6 @@ from swarmbus.kit.messages.session import AssignedTask
 from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
-from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.storage.local_volumes import DOCKER, VolumeKey, get_volume_engine
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.log import Log
@@ -223,7 +222,7 @@ class MountGate:
         for name in assigned.isolated_volumes:
             key = VolumeKey(engine=get_volume_engine(driver), name=name)
             if await self._host_volumes.is_host_volume(key, self._drivers.find(driver)):
-                raise Rejected(format_reason(Reason(code=ReasonCode.HOST_VOLUME_DENIED, subject=name)))
+                raise Rejected(Reason(code=ReasonCode.HOST_VOLUME_DENIED, subject=name))
         await self._check_sources(entry, assigned)
         binds = expand_bind_mounts(entry.task, entry.spec, self._node)
         for source, node in assigned.required_directories.items():

@@ -52,7 +52,7 @@ class VolumeGate:
         wait = await self._copies.foreign_writers.find_before_start(entry, pinned)
         if wait is not None and not await _has_started(controller):
             entry.is_held_back = True
-            raise Blocked(wait.task_error, retry_after_s=POLL_INTERVAL_S)
+            raise Blocked(wait.reason, retry_after_s=POLL_INTERVAL_S)
         # Check again, because an empty directory can replace the volume during a restart delay or an image download.
         await self._check_volumes_exist(entry, controller)
         self._check_own_tasks(entry)  # A backup may have started while the host was inspected.

@@ -10,6 +10,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from swarmbus.dispatcher.core.base.pacing import LARGE_CLUSTER_NODES, MESSAGES_PER_S
 from swarmbus.dispatcher.core.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.local_volumes.affinity import is_pinning_setting_changed
@@ -237,8 +239,9 @@ class AgentStreams:
     async def _store_description(self, node: NodeId, description: NodeDescription, addr: str = "") -> None:
         """Store the description of a node that has a session, and is therefore ready."""
         known, now = self._state.nodes.get(node), self._clock.wall()
-        message = known.status.message if known is not None and self._rules.has_duplicate_host(node, now) else ""
-        node_update = NodeUpdate(state=NodeState.READY, message=message, addr=addr, description=description)
+        node_update = NodeUpdate(state=NodeState.READY, addr=addr, description=description)
+        if known is not None and self._rules.has_duplicate_host(node, now):
+            node_update = replace(node_update, message=known.status.message, reason=known.status.reason)
         await self._watcher.store_node_update(node, node_update)
 
     async def _report_duplicate_identity(self, node: NodeId, addr: str) -> None:
@@ -248,8 +251,9 @@ class AgentStreams:
             addresses = " and ".join(sorted({address for address in (known.status.addr, addr) if address}))
             if not has_duplicate_identity(known):
                 self._log.error(TWO_MACHINES, twice=node, places=addresses, remedy=DUPLICATE_NODE_HINT)
-            message = format_reason(Reason(code=ReasonCode.DUPLICATE_IDENTITY, detail=addresses))
-            await self._watcher.store_node_update(node, NodeUpdate(state=NodeState.READY, message=message))
+            reason = Reason(code=ReasonCode.DUPLICATE_IDENTITY, detail=addresses)
+            node_update = NodeUpdate(state=NodeState.READY, message=format_reason(reason), reason=reason)
+            await self._watcher.store_node_update(node, node_update)
 
     async def handle_heartbeat(self, context: Context, request: Heartbeat) -> HeartbeatReply:
         node, now = NodeId(context.caller.node_id), self._clock.wall()

@@ -66,7 +66,9 @@ from swarmbus.kit.messages.session import (
 from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId, TaskId
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState
-from swarmbus.kit.model.status.node_status_messages import NOT_BACK, STOPPED, expected_by, format_restarting_message
+from swarmbus.kit.model.status.node_status_messages import NOT_BACK, STOPPED, expected_by
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -296,8 +298,9 @@ class LeaderTerm:
         self._log.info("node is stopping", stopping=node, back_within_s=notice.back_within_s)
         self.agents.on_session_closed(node)
         self.on_node_disconnected(node)
-        message = format_restarting_message(until) if notice.back_within_s else STOPPED
-        await self.store_node_update(node, NodeUpdate(state=NodeState.DISCONNECTED, message=message))
+        reason = Reason(code=ReasonCode.RESTARTING, expected_by=float(int(until))) if notice.back_within_s else None
+        message = STOPPED if reason is None else format_reason(reason)
+        await self.store_node_update(node, NodeUpdate(state=NodeState.DISCONNECTED, message=message, reason=reason))
         await self.routing.wait_for_gateways(node)
         return Empty()
 

@@ -111,7 +111,7 @@ class NodeStatus(Value, frozen=True, kw_only=True):
     archived: bool = False
     """Whether the node has been down long enough to be archived. It retains its identity and spec, and can return."""
     reason: Reason | None = None
-    """Not written yet. Read it with ``status_reasons.get_node_reason``."""
+    """The typed form of the text, if it was stored. Read it with ``status_reasons.get_node_reason``."""
 
 
 class ManagerStatus(Value, frozen=True, kw_only=True):
@@ -186,7 +186,7 @@ class UpdateStatus(Value, frozen=True, kw_only=True):
     """Overrides the spec's failure action for this update."""
     canary: CanaryStatus | None = None
     reason: UpdateReason | None = None
-    """Not written yet. Read it with ``status_reasons.get_update_reason``."""
+    """The typed form of the text, if it was stored. Read it with ``status_reasons.get_update_reason``."""
 
 
 class NetworkAddresses(Value, frozen=True, kw_only=True):
@@ -294,7 +294,7 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     saved: tuple[SavedVolume, ...] = ()
     """For a backup task, all backups that are in the repository after it ran, oldest first."""
     reason: Reason | None = None
-    """Not written yet. Read it with ``status_reasons.get_task_reason``."""
+    """The typed form of the text, if it was stored. Read it with ``status_reasons.get_task_reason``."""
 
     @property
     def waiting(self) -> str:

@@ -1,7 +1,7 @@
 """Redacts a reply for an anonymous client, which sees no more than a viewer, and no output of tasks.
 
-A task's error quotes the output of its health check. Update statuses, issues, and findings quote that error, and
-nodes of every release store it as text. So this module searches all the text of a reply instead of listing fields.
+A task's error quotes the output of its health check. Update statuses, issues, and findings quote that error, so this
+module searches all the text of a reply instead of listing fields.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from swarmbus.kit.messages.control import ObjectEvent
 from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.probe_output import may_quote_probe_output, without_probe_output
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.state.tables import Table, decode_object, encode_object
 
 
@@ -26,6 +27,10 @@ def _remove_probe_output(value: Any) -> Any:
     match value:
         case str():
             return without_probe_output(value)
+        case Reason(code=ReasonCode.NEVER_HEALTHY):
+            # The detail lacks the words before it in the task's error, which mark the start of a probe's response.
+            detail = without_probe_output(f"healthy: {value.detail}").removeprefix("healthy: ")
+            return msgspec.structs.replace(value, detail=detail)
         case ObjectEvent():
             new, old = (
                 data and encode_object(_remove_probe_output(decode_object(Table(value.table), data)))

@@ -28,10 +28,10 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import MountType, NodeState, Protocol, TaskState, UpdateOrder, UpdateState
-from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.fakes.clock_and_ids import ManualClock
+from tests.support.inputs.node_messages import format_restarting_message
 from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm
 

@@ -20,6 +20,7 @@ from swarmbus.kit.model.objects import Node, TaskStatus
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, NodeSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.status.status_text import format_reason
 from tests.support.fakes.scripted_dispatcher import NODE, make_spec, make_task, one_agent, one_world, task_id
 from tests.support.running import run_async
 from tests.support.waiting import eventually
@@ -88,7 +89,7 @@ def find_migrated(container: ForeignContainer, target: WritableLocation, stack: 
     entry = Mock(spec_set=["spec", "write_targets", "machine"], write_targets={target})
     entry.spec, entry.machine.status = make_spec(labels={STACK_LABEL: stack}), TaskStatus()
     wait = run_async(detector.find_before_start(entry, ()))
-    return "" if wait is None else wait.task_error
+    return "" if wait is None else format_reason(wait.reason)
 
 
 @pytest.mark.parametrize(

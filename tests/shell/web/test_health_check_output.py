@@ -10,9 +10,13 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import BlockingClient, service_spec
+from swarmbus.kit.model.objects import TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.probe_output import without_probe_output
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
+from swarmbus.web.core.anonymous_replies import redact_for_anonymous
 from tests.support.components.web_harness import WebHarness
 from tests.support.fakes.control_server import ControlServer
 from tests.support.hosts.ports import free_remote_api
@@ -61,3 +65,11 @@ def test_probe_output_is_removed_from_text(text: str) -> None:
 @pytest.mark.parametrize("text", ["failed once: exit code 3; it will not be restarted", "unhealthy: exit code 1"])
 def test_text_without_probe_output_is_unchanged(text: str) -> None:
     assert without_probe_output(text) == text
+
+
+@pytest.mark.parametrize("detail", ["HTTP 500 hunter2", "received 'hunter2'", "exit code 1: hunter2"])
+def test_probe_output_is_removed_from_typed_reason(detail: str) -> None:
+    reason = Reason(code=ReasonCode.NEVER_HEALTHY, detail=detail)
+    status = redact_for_anonymous(TaskStatus(error=format_reason(reason), reason=reason))
+    assert "hunter2" not in repr(status)
+    assert format_reason(status.reason) == status.error

@@ -12,6 +12,7 @@ from swarmbus.kit.model.objects import TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_status_reason
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.status.volume_waits import VolumeWait
 
 DATA = "/docker/volumes/data/_data"
@@ -77,6 +78,6 @@ def test_task_status_carries_container_and_remedy(changes: dict[str, Any], comma
     assert wait is not None
     assert "container db (cccccccccccc)" in wait.cause
     assert command in wait.remedy
-    reason = get_status_reason(TaskStatus(state=TaskState.STARTING, error=wait.task_error))
+    reason = get_status_reason(TaskStatus(state=TaskState.STARTING, error=format_reason(wait.reason)))
     assert reason.code is ReasonCode.VOLUME_IN_USE
     assert VolumeWait(volume=reason.subject, cause=reason.detail, remedy=reason.remedy) == wait

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
-from swarmbus.agent.core.driver_results import Exit, Handle, Observed
+from swarmbus.agent.core.driver_results import Exit, Handle, Observed, build_node_exit
 from swarmbus.agent.core.task import (
     REMOVE_ATTEMPTS_MAX,
     Action,
@@ -17,6 +18,7 @@ from swarmbus.agent.core.task import (
     Exited,
     OperationFailed,
     Prepared,
+    Progress,
     Removed,
     ReportTaskStatus,
     RetryNow,
@@ -30,11 +32,13 @@ from swarmbus.agent.core.task import (
     Unassigned,
     next_state_or_operation,
 )
-from swarmbus.agent.drivers.api import NoSpace
+from swarmbus.agent.drivers.api import DriverError, ExitedBeforeHealthy, Failed, NoSpace, Rejected, Temporary
 from swarmbus.agent.shell.driver_calls import error_to_event
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import PortStatus, TaskStatus
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_status_reason
 from tests.support.oracles.core_invariants import check_task_machine
 
 SEEN = Observed(container_id="c1", pid=7, ports=(PortStatus(target_port=80, port=20001),))
@@ -179,6 +183,55 @@ def test_permanent_error_marks_task_rejected_before_start_and_failed_after_start
     runner = TaskRunner(state)
     runner.steps(StartManagingTask(), OperationFailed("no"))
     assert (runner.state, runner.machine.status.error) == (expected, "no")
+
+
+@pytest.mark.parametrize("writes", [False, True])
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (
+            Rejected(Reason(code=ReasonCode.IMAGE_UNAVAILABLE, subject="a:1", detail="404")),
+            ReasonCode.IMAGE_UNAVAILABLE,
+        ),
+        (Failed(Reason(code=ReasonCode.NEVER_HEALTHY, detail="exit code 1: no")), ReasonCode.NEVER_HEALTHY),
+        (ExitedBeforeHealthy(Exit(code=3)), ReasonCode.EXITED),
+        (NoSpace("the disk is full"), ReasonCode.NO_DISK_SPACE),
+    ],
+)
+def test_failure_has_typed_reason_that_matches_its_text(error: DriverError, code: ReasonCode, *, writes: bool) -> None:
+    runner = TaskRunner(TaskState.PREPARING, writes=writes)
+    failure = error_to_event(error, DriverOperation.PREPARE)
+    assert failure is not None
+    runner.steps(StartManagingTask(), failure)
+    if not runner.state.terminal:
+        runner.step(Stopped(None))
+    status = runner.machine.status
+    assert status.reason == get_status_reason(replace(status, reason=None))
+    assert get_status_reason(status).code is code
+
+
+def test_reason_of_wait_lasts_as_long_as_its_error() -> None:
+    wait = Reason(code=ReasonCode.VOLUME_IN_USE, subject="data", detail="db uses it", remedy="stop db")
+    runner = TaskRunner(TaskState.PREPARING)
+    failure = error_to_event(Temporary(wait), DriverOperation.PREPARE)
+    assert failure is not None
+    runner.steps(StartManagingTask(), failure)
+    runner.time += 60
+    runner.steps(RetryTimerExpired(), Progress("pulling a"))
+    assert runner.machine.status.reason == wait
+    runner.step(Prepared())
+    assert get_status_reason(runner.machine.status).code is ReasonCode.NONE
+
+
+@pytest.mark.parametrize(
+    ("code", "is_typed"),
+    [(ReasonCode.ENGINE_STOPPED, True), (ReasonCode.ADDRESS_CHANGED, False), (ReasonCode.PORT_ACCESS_CHANGED, False)],
+)
+def test_code_that_previous_release_lacks_is_reported_only_as_text(code: ReasonCode, *, is_typed: bool) -> None:
+    runner = TaskRunner(TaskState.RUNNING)
+    runner.steps(StartManagingTask(), Exited(build_node_exit(code)))
+    assert (runner.machine.status.reason is not None) is is_typed
+    assert get_status_reason(runner.machine.status) == Reason(code=code)
 
 
 def test_task_reports_lack_of_disk_space() -> None:

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerStatus, Node, NodeDescription, NodeStatus
 from swarmbus.kit.model.states import NodeState, Reachability, Role
-from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.operations.provision.install_archive import detect_local_platform
 from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.upgrade import discovery, remote_upgrade
@@ -24,6 +23,7 @@ from swarmbus.operations.upgrade.plan import (
     find_upgrade_blocker,
     upgrade_sort_key,
 )
+from tests.support.inputs.node_messages import format_restarting_message
 
 NEW = TargetRelease(digest="new", has_package=False)
 INSTALLED = RunningNode(

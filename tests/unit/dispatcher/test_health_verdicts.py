@@ -16,8 +16,8 @@ from swarmbus.kit.model.objects import NodeStatus
 from swarmbus.kit.model.specs import CronSchedule, EndpointSpec, Global, ReplicatedJob
 from swarmbus.kit.model.states import NodeState, Overlap, TaskState
 from swarmbus.kit.model.status.node_conditions import NodeCondition
-from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from tests.support.inputs.node_messages import format_restarting_message
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.support.simulated.diagnosis import why
 from tests.unit.dispatcher.test_health import OUT_OF_MEMORY, PORT, create_limited_service, end, report_gateway_errors

@@ -40,8 +40,8 @@ from swarmbus.kit.model.states import (
     UpdateOrder,
 )
 from swarmbus.kit.model.status.node_conditions import NodeCondition
-from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
+from tests.support.inputs.node_messages import format_restarting_message
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.support.simulated.diagnosis import why
 from tests.unit.dispatcher.test_issues import issues, only_issue

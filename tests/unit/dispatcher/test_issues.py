@@ -48,11 +48,11 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import FailureAction, NodeState, RestartCondition, TaskState
-from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.model.storage.volumes import Publication, VolumeSpec
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.web.core.storage_view import StorageObjects, build_storage_view
 from tests.support.fakes.pki import Authority
+from tests.support.inputs.node_messages import format_restarting_message
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.unit.dispatcher.test_volume_pinning import a_database
 

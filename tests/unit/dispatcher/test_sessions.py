@@ -16,7 +16,8 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, U
 from swarmbus.kit.model.ids import NodeId, SessionId
 from swarmbus.kit.model.objects import Node, NodeStatus
 from swarmbus.kit.model.states import NodeState
-from swarmbus.kit.model.status.node_status_messages import RESTART_GRACE_S_MAX, format_restarting_message
+from swarmbus.kit.model.status.node_status_messages import RESTART_GRACE_S_MAX
+from tests.support.inputs.node_messages import format_restarting_message
 
 N = NodeId("n")
 NO_SESSION = SessionId("")

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Task, TaskStatus
+from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.state.transaction import build_update_op
 from tests.support.simulated.convergence import MemorySwarm
 
 
@@ -88,3 +91,36 @@ def test_task_status_lost_in_leader_change_is_reported_again_to_new_leader() -> 
     )
     swarm.settle(agents=False)
     assert swarm.tasks()[0].status.state is TaskState.RUNNING
+
+
+@pytest.mark.parametrize(
+    ("error", "reason", "is_stored"),
+    [
+        ("failed", Reason(code=ReasonCode.EXITED, exit_code=3), True),
+        ("failed", Reason(code=ReasonCode.NEVER_HEALTHY, detail="exit code 1: no"), True),
+        ("failed", Reason(code=ReasonCode.NEVER_HEALTHY, detail="HTTP 500 hunter2"), False),
+        ("failed", Reason(code=ReasonCode.ADDRESS_CHANGED), False),
+        ("failed", Reason(code=ReasonCode.PREEMPTED, subject="db"), False),
+        ("failed", Reason(code=ReasonCode.IMAGE_UNAVAILABLE, subject="two words"), False),
+        ("", Reason(code=ReasonCode.OUT_OF_MEMORY), False),
+    ],
+)
+def test_reported_reason_is_stored_only_if_valid_and_supported(error: str, reason: Reason, *, is_stored: bool) -> None:
+    swarm, task, node = make_assigned_task()
+    updates = [StatusUpdate(task_id=task.id, status=TaskStatus(state=TaskState.PREPARING, error=error, reason=reason))]
+    swarm.report_task_statuses(node, updates)
+    swarm.settle(agents=False)
+    stored = swarm.state.tasks[task.id].status
+    assert (stored.error, stored.reason) == (error, reason if is_stored else None)
+    assert swarm.report_task_statuses(node, updates) == []
+
+
+def test_task_that_is_rejected_after_its_shutdown_request_did_not_lack_room() -> None:
+    swarm, task, node = make_assigned_task()
+    swarm.write(build_update_op(replace(task, desired_state=TaskState.SHUTDOWN)))
+    reason = Reason(code=ReasonCode.NO_DISK_SPACE, detail="full")
+    status = TaskStatus(state=TaskState.REJECTED, message=NO_DISK_SPACE_MESSAGE, error="full", reason=reason)
+    swarm.report_task_statuses(node, [StatusUpdate(task_id=task.id, status=status)])
+    swarm.settle(agents=False)
+    stored = swarm.state.tasks[task.id].status
+    assert (stored.state, stored.lacked_room) == (TaskState.SHUTDOWN, False)

@@ -616,7 +616,7 @@ def test_start_first_fallback_is_reported_in_update_status() -> None:
     swarm.settle()
     status = swarm.service().update_status
     assert status is not None
-    assert get_update_reason(status) == UpdateReason(is_stop_first_fallback=True)
+    assert get_update_reason(status) == UpdateReason(detail="update in progress", is_stop_first_fallback=True)
 
 
 def test_start_first_update_does_not_fall_back_to_stop_first_when_node_has_capacity() -> None:

@@ -11,8 +11,8 @@ from swarmbus.kit.model.status.node_status_messages import (
     STOPPED,
     expected_by,
     format_node_state,
-    format_restarting_message,
 )
+from tests.support.inputs.node_messages import format_restarting_message
 
 
 def node(state: NodeState, message: str = "", *, archived: bool = False) -> Node:

@@ -1,6 +1,6 @@
 """Tests the conversion between typed reasons and stored status text.
 
-Earlier releases parse the text in this file. If a test fails, restore the text instead of changing the test.
+Version 0.5.0 parses the text in this file. If a test fails, restore the text instead of changing the test.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 import swarmbus
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import NodeStatus, Task, TaskStatus, UpdateStatus
+from swarmbus.kit.model.previous_release.status_compatibility import omit_unsupported_reason
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason, describe_reason
 from swarmbus.kit.model.status.status_reasons import (
@@ -159,8 +160,16 @@ def test_task_message_is_parsed(status: TaskStatus, reason: Reason) -> None:
 )
 def test_update_reason_round_trips_through_stored_text(state: UpdateState, text: str, reason: UpdateReason) -> None:
     status = with_update_reason(UpdateStatus(state=state, reason=TASK_FAILED), reason)
-    assert status == UpdateStatus(state=state, message=text)
-    assert get_update_reason(status) == reason
+    assert status == UpdateStatus(state=state, message=text, reason=reason)
+    assert get_update_reason(replace(status, reason=None)) == reason
+
+
+def test_only_codes_of_previous_release_are_stored() -> None:
+    known = """none note other exited out-of-memory never-healthy host-restarted engine-stopped node-condition
+    image-unavailable no-disk-space no-suitable-node waiting waiting-for-address volume-in-use host-volume-denied
+    directory-missing preempted idle runs-as-root restarting duplicate-identity task-failed canary-failed check-failed
+    rotation-failed"""
+    assert {code.value for code in ReasonCode if omit_unsupported_reason(Reason(code=code))} == set(known.split())
 
 
 def test_stored_reason_takes_precedence_over_text() -> None:
@@ -171,7 +180,7 @@ def test_stored_reason_takes_precedence_over_text() -> None:
     assert get_update_reason(UpdateStatus(message="other", reason=TASK_FAILED)) == TASK_FAILED
 
 
-def test_code_that_rewrites_status_text_clears_stored_reason() -> None:
+def test_code_that_rewrites_status_text_sets_or_clears_reason() -> None:
     stale = [
         f"{path}:{call.lineno}"
         for path in Path(swarmbus.__file__).parent.rglob("*.py")

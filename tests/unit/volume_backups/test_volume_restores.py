@@ -25,10 +25,10 @@ from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.specs import Global, Mount, Placement, UpdateConfig
 from swarmbus.kit.model.states import MountType, NodeState, TaskState, UpdateOrder
-from swarmbus.kit.model.status.node_status_messages import format_restarting_message
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, HeldVolume, VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.state.transaction import build_remove_op
+from tests.support.inputs.node_messages import format_restarting_message
 from tests.support.simulated.convergence import MemorySwarm
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
 from tests.unit.dispatcher.test_volume_pinning import (

@@ -65,7 +65,6 @@ from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
 from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
-from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.persistent_paths import is_covered
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -280,7 +279,7 @@ class DockerController:
                     return
                 if container.ended:
                     end = await self._get_exit(container)
-                    raise api.Failed(f"exited before it became healthy: {end.reason}", end)
+                    raise api.ExitedBeforeHealthy(end)
                 if container.unhealthy:
                     await self.shutdown(self._bundle.container.stop_grace_period_s)
                     raise api.Failed(container.unhealthy_reason)
@@ -596,7 +595,7 @@ class DockerController:
                     f"waiting for the current registry logins, because the pull failed: {error}"
                 ) from error
             reason = Reason(code=ReasonCode.IMAGE_UNAVAILABLE, subject=image, detail=str(error))
-            raise build_prepare_error(format_reason(reason)) from error
+            raise build_prepare_error(reason) from error
 
     async def _volume_mismatch_note(self) -> str:
         """Return a status message that lists existing volumes whose settings differ from those in the task's mounts.
@@ -655,6 +654,7 @@ def find_container_cgroups(container_id: str, pid: int) -> api.UsageSource | Non
     return api.UsageSource(cgroups=cgroups) if CgroupUsageFiles.find(cgroups).is_complete else None
 
 
-def build_prepare_error(message: str) -> api.Rejected:
+def build_prepare_error(cause: str | Reason) -> api.Rejected:
     """Return the error for a container that the engine failed to prepare."""
-    return (api.NoSpace if DISK_FULL.search(message) else api.Rejected)(message)
+    error = api.Rejected(cause)
+    return api.NoSpace(cause) if DISK_FULL.search(error.message) else error

@@ -165,7 +165,8 @@ class OciController(ProcessController):
         if not end.code:
             return end
         oom_killed = self.runtime.ran_out_of_memory(self._id)
-        return exit_from_code(end.code, oom_killed=oom_killed, finished_at=end.finished_at, message=end.message)
+        checked = exit_from_code(end.code, oom_killed=oom_killed, finished_at=end.finished_at, message=end.message)
+        return checked if checked.oom else end
 
     async def signal(self, number: int) -> None:
         if not await self.runtime.kill(self._id, number):

@@ -675,11 +675,11 @@ def exit_status(info: TaskInfo) -> api.Exit:
     if end.code is None:
         killed = end.oom and end.signal == SIGKILL
         return api.Exit(signal=end.signal, oom=killed, finished_at=end.at, message=end.message)
-    message = end.message
     hints = {
         LAUNCH_FAILED: "; check its log to see whether the command started",
         NOT_FOUND: ", which usually means that a command was not found; check its log",
     }
     if end.code in hints:
-        message = format_reason(Reason(code=ReasonCode.EXITED, exit_code=end.code, detail=hints[end.code]))
-    return exit_from_code(end.code, oom_killed=end.oom, finished_at=end.at, message=message)
+        cause = Reason(code=ReasonCode.EXITED, exit_code=end.code, detail=hints[end.code])
+        return api.Exit(code=end.code, finished_at=end.at, cause=cause)
+    return exit_from_code(end.code, oom_killed=end.oom, finished_at=end.at, message=end.message)

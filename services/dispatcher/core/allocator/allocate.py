@@ -296,4 +296,6 @@ def _waiting_status_step(task: Task, reason: Reason, now: float) -> AtomicWriteS
     message = format_reason(reason)
     if task.status.message == message:
         return None
-    return AtomicWriteStep(key=task.service_id, puts=(with_task_state(task, TaskState.NEW, now, message),))
+    return AtomicWriteStep(
+        key=task.service_id, puts=(with_task_state(task, TaskState.NEW, now, message, reason=reason),)
+    )

@@ -233,18 +233,18 @@ class CanaryLoop:
             observation.next_evaluation = now + self._interval_s
             observation.analysis.is_sticky = _is_sticky(service.spec)
             observation.evaluate(step, self._seen_at, self._interval_s, now)
-        if failure := status.canary.failure or self._describe_failure(view, service, step, observation):
+        stored = _build_failure_reason(status.canary.failure) if status.canary.failure else None
+        if cause := stored or self._find_failure(view, service, step, observation):
             # A surge of 4xx responses can be intended, so it is for a user to judge.
             is_proven = slots.failed is not None or observation.failed_check is not Check.CLIENT_ERRORS
             may_roll_back = is_proven and not is_retained(service.spec.annotations)
             if may_roll_back and rolling_update.get_failure_action(service) is not FailureAction.CONTINUE:
-                cause = _build_failure_reason(failure)
                 restored, *others = rolling_update.build_rollback_writes(view, service, cause, now)
                 assert isinstance(restored, Service)
                 return [(restored, *others, *transitions.stop_abandoned_canary_tasks(view, service, restored))]
             if status.canary.started_at or not _is_paused_for_harm(service):
                 # A failed task is the only record of the failure until the status has it, so replace it afterward.
-                return [(_pause_release(service, _build_failure_reason(failure)),)]
+                return [(_pause_release(service, cause),)]
         canary = _update_share(status.canary, step, observation, now, is_paused=is_paused)
         is_counting = slots.is_ready and not is_paused and canary.percent == step.percent and canary.started_at > 0
         observation.set_step((status.started_at, canary.step, canary.started_at), now, is_counting=is_counting)
@@ -254,20 +254,22 @@ class CanaryLoop:
             changed = self._finish_step_if_due(view, changed, step, observation, now)
         return [(changed,), *slots.writes] if _has_status_changed(service, changed) else slots.writes
 
-    def _describe_failure(
+    def _find_failure(
         self, view: PlannerView, service: Service, step: CanaryStep, observation: CanaryObservation
-    ) -> str:
-        """Return the reason that the canary failed, or an empty string if it hasn't."""
+    ) -> UpdateReason | None:
+        """Return the reason that the canary failed, or None if it hasn't."""
         if observation.slots.failed is not None:
             cause = rolling_update.build_task_failure_reason(view, observation.slots.failed.id)
-            return f"{CANARY_FAILED} at {step.percent:g}% {format_update_failure(cause)}"
+            detail = f"{CANARY_FAILED} at {step.percent:g}% {format_update_failure(cause)}"
+            return replace(cause, code=ReasonCode.CANARY_FAILED, detail=detail)
         if not observation.is_failure_confirmed(self._seen_at, self._interval_s):
-            return ""
+            return None
         check = service.spec.task.container.health_check
         needs_check = observation.may_have_started_too_early and (check is None or check.test[:1] == ("NONE",))
         canary = get_canary_status(service)
         percent = canary.percent if canary is not None and canary.percent else step.percent
-        return f"{CANARY_FAILED} at {percent:g}%: {observation.failure}{HEALTH_CHECK_HINT if needs_check else ''}"
+        hint = HEALTH_CHECK_HINT if needs_check else ""
+        return _build_failure_reason(f"{CANARY_FAILED} at {percent:g}%: {observation.failure}{hint}")
 
     def _finish_step_if_due(
         self, view: PlannerView, service: Service, step: CanaryStep, observation: CanaryObservation, now: float

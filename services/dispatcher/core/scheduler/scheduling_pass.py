@@ -328,4 +328,5 @@ def build_assigned_task(task: Task, placement: Placement, status: TaskStatus) ->
 
 
 def _with_pending_reason(task: Task, reason: str) -> Task:
+    # Thousands of tasks can be pending, and a write with a typed reason can't be packed.
     return replace(task, status=replace(task.status, message=PENDING, error=reason, reason=None))

@@ -16,6 +16,7 @@ from swarmbus.kit.messages.input_limits import truncate_to_size_limit
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, NodeDescription
 from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.model.status.reasons import Reason
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -29,6 +30,8 @@ class NodeUpdate(Value, frozen=True, kw_only=True):
 
     state: NodeState
     message: str = ""
+    reason: Reason | None = None
+    """The typed form of ``message``, if it has one."""
     addr: str = ""
     """If empty, the stored address is unchanged."""
     description: NodeDescription | None = None
@@ -50,7 +53,9 @@ class NodeStatusLoop:
             yield
             for node in nodes:
                 if truncate_to_size_limit(node.description) is not node.description:
-                    self._inbox[node.id] = NodeUpdate(state=node.status.state, message=node.status.message)
+                    self._inbox[node.id] = NodeUpdate(
+                        state=node.status.state, message=node.status.message, reason=node.status.reason
+                    )
         return list(self._inbox)
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
@@ -107,7 +112,7 @@ def _apply_node_update(node: Node, node_update: NodeUpdate, now: float) -> Node 
         old,
         state=node_update.state,
         message=node_update.message,
-        reason=None,
+        reason=node_update.reason,
         addr=node_update.addr or old.addr,
         since=since,
         archived=old.archived and node_update.state is NodeState.DOWN,

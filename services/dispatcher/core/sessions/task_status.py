@@ -25,13 +25,24 @@ from swarmbus.kit.messages.input_limits import truncate_to_size_limit
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Task, TaskStatus
+from swarmbus.kit.model.previous_release.status_compatibility import omit_unsupported_reason
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
 
 RAN_MIN_S = 0.001
 """The lowest ``ran_s`` of a task that was RUNNING. The value is the only sign that a task ran before its shutdown."""
+_REPORTED_CODES = frozenset(
+    {
+        ReasonCode.EXITED, ReasonCode.OUT_OF_MEMORY, ReasonCode.NEVER_HEALTHY, ReasonCode.HOST_RESTARTED,
+        ReasonCode.ENGINE_STOPPED, ReasonCode.ADDRESS_CHANGED, ReasonCode.PORT_ACCESS_CHANGED,
+        ReasonCode.IMAGE_UNAVAILABLE, ReasonCode.NO_DISK_SPACE, ReasonCode.VOLUME_IN_USE, ReasonCode.HOST_VOLUME_DENIED,
+        ReasonCode.DIRECTORY_MISSING, ReasonCode.DIRECTORY_LOST,
+    }
+)  # fmt: skip
+"""The reasons that a node can report for a task. Only the leader sets the others."""
 
 
 class TaskStatusLoop:
@@ -57,8 +68,7 @@ class TaskStatusLoop:
 
         Raises PermissionDenied, and queues nothing, if any task belongs to another node.
         """
-        # Don't store a typed reason, which managers of the previous release would reject.
-        reported = [(each.task_id, truncate_to_size_limit(replace(each.status, reason=None))) for each in updates]
+        reported = [(each.task_id, truncate_to_size_limit(_without_invalid_reason(each.status))) for each in updates]
         accepted: list[TaskId] = []
         for task_id, status in reported:
             task = view.tasks.get(task_id)
@@ -100,7 +110,7 @@ class TaskStatusLoop:
     def _merge_status(self, task: Task, status: TaskStatus, now: float) -> TaskStatus:
         old = task.status
         if task.desired_state > TaskState.COMPLETE and status.state in {TaskState.FAILED, TaskState.REJECTED}:
-            status = replace(status, state=TaskState.SHUTDOWN)
+            status = replace(status, state=TaskState.SHUTDOWN, reason=None if status.lacked_room else status.reason)
         same = status.state is old.state
         left_running = old.state is TaskState.RUNNING and not same
         return replace(
@@ -109,6 +119,14 @@ class TaskStatusLoop:
             applied_at=old.applied_at if same else now,
             ran_s=max(RAN_MIN_S, now - old.applied_at) if left_running else old.ran_s,
         )
+
+
+def _without_invalid_reason(status: TaskStatus) -> TaskStatus:
+    """Return a reported status without its reason, unless that describes an error and has a name as its subject."""
+    if (reason := status.reason) is None:
+        return status
+    is_valid = status.error and reason.code in _REPORTED_CODES and not any(map(str.isspace, reason.subject))
+    return replace(status, reason=omit_unsupported_reason(reason) if is_valid else None)
 
 
 def _is_newer_status(old: TaskStatus, new: TaskStatus) -> bool:

@@ -23,7 +23,7 @@ from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task, TaskStatus
 from swarmbus.kit.model.specs import DriverConfig, Global, GlobalJob, ReplicatedJob, RestartPolicy, ServiceSpec
 from swarmbus.kit.model.states import EndpointMode, PublishMode, RestartCondition, TaskState
-from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_shutdown_reason, get_status_reason
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.restarts import restart_delay as restart_delay
@@ -145,9 +145,13 @@ def with_desired_state(task: Task, desired: TaskState, reason: str = "") -> Task
     return replace(task, desired_state=desired, reason=reason or task.reason)
 
 
-def with_task_state(task: Task, state: TaskState, now: float, message: str, error: str = "") -> Task:
+def with_task_state(
+    task: Task, state: TaskState, now: float, message: str, error: str = "", reason: Reason | None = None
+) -> Task:
     """Return the task with a status that the dispatcher sets itself."""
-    status = replace(task.status, state=state, timestamp=now, message=message, error=error, reason=None, applied_at=now)
+    status = replace(
+        task.status, state=state, timestamp=now, message=message, error=error, reason=reason, applied_at=now
+    )
     return replace(task, status=status)
 
 

@@ -135,7 +135,7 @@ def is_undoing_rotation(service: Service) -> bool:
 def build_rotation_failure_reason(service: Service, version: str, cause: UpdateReason) -> UpdateReason:
     """Return the reason of a service whose own task failed. Its code identifies the rollback as a rotation's."""
     detail = f"service {service.name} failed to start with {version}, {format_update_failure(cause)}"
-    return UpdateReason(code=ReasonCode.ROTATION_FAILED, detail=detail)
+    return replace(cause, code=ReasonCode.ROTATION_FAILED, detail=detail)
 
 
 def describe_new_secrets(view: StoreView, service: Service, before: ServiceSpec) -> str:

@@ -1,4 +1,4 @@
-"""Parses the text of a status without a typed reason, which 0.5.0 reports and stores."""
+"""Parses the text of a status without a typed reason, such as every status that 0.5.0 reports or stores."""
 
 from __future__ import annotations
 

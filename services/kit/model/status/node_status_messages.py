@@ -22,11 +22,6 @@ DUPLICATE_NODE_HINT = (
 )
 
 
-def format_restarting_message(expected_by: float) -> str:
-    """Return the status message for a node that is expected back at a wall-clock time."""
-    return format_reason(Reason(code=ReasonCode.RESTARTING, expected_by=expected_by))
-
-
 def expected_by(node: Node) -> float:
     """Return the time by which a node is expected back, or 0 if it didn't announce a restart."""
     return get_node_reason(node.status).expected_by

@@ -1,5 +1,8 @@
 """Returns the typed reason of a task, node, or update status.
 
+A status without one is parsed. It comes from 0.5.0, has no code of its own, or is too frequent to be written unpacked,
+like the status of a pending or running task.
+
 Invariant: code that changes a status's text also sets or clears its ``reason``, which takes precedence.
 """
 

@@ -89,7 +89,7 @@ def strip_download_size(message: str) -> str:
 CHECK_FAILED: Final = "the new version did not pass the check of its release"
 CANARY_FAILED: Final = "the canary failed"
 NOT_COMPARED: Final = "canary judged only by "
-"""A canary note starts with one of these phrases. Version 0.5.0 also stored notes with "canary inconclusive"."""
+"""A canary note starts with one of these phrases."""
 NO_EVIDENCE: Final = "the canary has too little evidence for a promotion: "
 STOP_FIRST: Final = (
     "update in progress; no node may run a new task beside the old ones, so slots stop before they start"
@@ -123,7 +123,7 @@ def with_update_reason(status: UpdateStatus, reason: UpdateReason) -> UpdateStat
         message += f"; {reason.canary_note}"
     if reason.waiting_for_node:
         message += WAITING_FOR_NODE + reason.waiting_for_node
-    return replace(status, message=message, reason=None)
+    return replace(status, message=message, reason=reason)
 
 
 def is_paused_without_evidence(status: UpdateStatus) -> bool:

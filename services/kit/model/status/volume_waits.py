@@ -1,12 +1,11 @@
 """The status of a task that doesn't start because something outside the cluster may be writing to its volume.
 
-The agent reports it as the task's error, which ``service ps`` and clients of every release show.
+The agent reports it as the task's error, which ``service ps`` shows.
 """
 
 from __future__ import annotations
 
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
-from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.value import Value
 
 
@@ -23,11 +22,9 @@ class VolumeWait(Value, frozen=True, kw_only=True):
         return f"exclusive access to volume {self.volume}: {self.cause}"
 
     @property
-    def task_error(self) -> str:
-        """The error of a task that waits."""
-        return format_reason(
-            Reason(code=ReasonCode.VOLUME_IN_USE, subject=self.volume, detail=self.cause, remedy=self.remedy)
-        )
+    def reason(self) -> Reason:
+        """The reason of a task that waits."""
+        return Reason(code=ReasonCode.VOLUME_IN_USE, subject=self.volume, detail=self.cause, remedy=self.remedy)
 
     @property
     def copy_error(self) -> str:
