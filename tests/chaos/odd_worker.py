@@ -59,7 +59,8 @@ class FuzzingWorker(FakeAgent):
         connection = await self._bus.dial(RemoteAddress(host=host, port=port, certificate=peer.certificate))
         resources = Resources(nano_cpus=10**12, memory_bytes=1 << 40)
         valid_request = session.SessionRequest(
-            description=NodeDescription(hostname=self.name, drivers=("fake",), resources=resources)
+            description=NodeDescription(hostname=self.name, drivers=("fake",), resources=resources),
+            measures_storage=True,
         )
         async with connection.open(session.SESSION, valid_request) as messages:
             first = await anext(messages)

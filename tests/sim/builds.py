@@ -3,21 +3,15 @@ temporarily.
 
 All hosts run the same code. An older build is simulated by managers that report that they don't know one or two of the
 schema names that the newest build writes to the store. An entry with such a name makes them exit
-(``raft.core.vocabulary``), and the host is then upgraded to the newest build. In a scaling run, the gateways of older
-workers also lack traffic reports.
+(``raft.core.vocabulary``), and the host is then upgraded to the newest build.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Iterable
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
-from swarmbus.gateway.shell.app import GatewayApp
-from swarmbus.kit.model.states import Role
 from swarmbus.raft.core.commands import decode_transactions
 from swarmbus.raft.core.entries import Entry
 from swarmbus.raft.core.schema_compatibility import Vocabulary, collect_supported_schema_names, required_schema_names
@@ -55,7 +49,6 @@ class Builds:
         self.older: set[str] = set()
         """The names of the hosts that run the older build."""
         self._finished = False
-        self._has_older_gateways = has_traffic(seed)
 
     def on_boot(self, node: SimNode) -> None:
         """Select the build for a host that is starting, which may differ from its previous one."""
@@ -74,10 +67,6 @@ class Builds:
             if node.name in self.older:
                 await node.shut_down()
                 node.power_on()
-
-    def has_older_gateway(self, node: SimNode) -> bool:
-        """Return whether a host's gateway predates traffic reports. A manager's can't, if services use them."""
-        return self._has_older_gateways and node.name in self.older and node.role is Role.WORKER
 
     def supported_names(self, node: SimNode) -> Vocabulary:
         """Return the schema names that this host's build reports as supported."""
@@ -98,17 +87,3 @@ class Builds:
             for name in required_schema_names(op)
         )
         return next((name for name in names if name in self.new_names), "")
-
-
-def with_older_route_watch(app: GatewayApp) -> GatewayApp:
-    """Return a gateway that requests its routes without ``reports_traffic``."""
-    watch = app._ingress._watch_route_table
-
-    async def watch_as_older(connection: Any, succeeded: Any) -> None:
-        def open_stream(method: Any, request: Any) -> Any:
-            return connection.open(method, replace(request, reports_traffic=False))
-
-        await watch(SimpleNamespace(open=open_stream), succeeded)
-
-    app._ingress._watch_route_table = watch_as_older
-    return app

@@ -33,7 +33,6 @@ from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.shell.app import RaftApp
-from tests.sim.builds import with_older_route_watch
 from tests.sim.certificate import CertificateKeeper
 from tests.sim.disk import SimDisk
 from tests.sim.driver import SimDriver
@@ -318,9 +317,7 @@ class SimNode:
                 gateway = GatewaySettings(
                     state_dir=state_dir, listen_remote_api=self.remote_addr, claim_well_known_socket=False
                 )
-                app = GatewayApp(gateway, runtime, make_plane=partial(SimPlane, self))
-                self.plane.is_older = self.world.builds.has_older_gateway(self)
-                return with_older_route_watch(app) if self.plane.is_older else app
+                return GatewayApp(gateway, runtime, make_plane=partial(SimPlane, self))
             case "agent":
                 drivers = {each.name: each for each in (self.native, self.engine) if each is not None}
                 agent = AgentSettings(

@@ -40,8 +40,6 @@ class PlaneState:
     """Since when clients have waited for a task, by service ID."""
     busy_until: dict[TaskId, float] = field(default_factory=dict)
     """When the last request of each draining task finishes."""
-    is_older: bool = False
-    """Whether the gateway is of a release that doesn't report traffic, hold clients, or know canary tasks."""
     is_unresponsive: bool = False
 
     def count_draining_requests(self, now: float) -> dict[str, int]:
@@ -86,7 +84,7 @@ class SimPlane:
     async def collect_traffic(self) -> list[WorkerTraffic] | None:
         """Take the traffic samples, or time out."""
         state = self._node.plane
-        if state.is_older or state.is_unresponsive:
+        if state.is_unresponsive:
             await asyncio.sleep(1.0)
             return None
         samples, state.samples = state.samples, {}

@@ -79,8 +79,8 @@ class Traffic:
         self.loads.setdefault(name, Load()).changes.append((self._world.loop.time(), rate))
 
     def send_request(self, name: str) -> None:
-        """Send one request to a service that may be asleep. An older gateway would reject it, so none is chosen."""
-        nodes = [node for node in self._list_entry_nodes() if not node.plane.is_older]
+        """Send one request to a service that may be asleep."""
+        nodes = self._list_entry_nodes()
         node = self._rng.choice(nodes) if nodes else None
         if node is not None and (route := _find_route(node, name)) is not None:
             node.plane.held.setdefault(route.service_id, self._world.loop.time())
@@ -119,7 +119,7 @@ class Traffic:
         total = self._round(mean)
         usable = [each for each in route.backends if not each.draining and is_alive(each)]
         stable, canary = ([each for each in usable if each.is_canary is wanted] for wanted in (False, True))
-        if not usable and route.hold_s and not node.plane.is_older:
+        if not usable and route.hold_s:
             node.plane.held.setdefault(route.service_id, self._world.loop.time())
         share = route.canary_percent / 100
         to_canary = 0 if not (canary and share) else self._round(total * share) if stable else total

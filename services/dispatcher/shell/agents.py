@@ -79,9 +79,6 @@ class _SessionStream:
 
     def __init__(self, session: SessionId, wake_up: StreamSignal, request: SessionRequest) -> None:
         self.session = session
-        self.supports_image_queries = request.answers_about_images
-        self.uses_stored_logins = request.uses_stored_logins
-        self.measures_storage = request.measures_storage
         self.description_number = request.description_number
         self.wake_up = wake_up
         self.pending_requests: list[NodeRequest] = []
@@ -132,6 +129,9 @@ class AgentStreamCallbacks(Protocol):
 
     def on_node_disconnected(self, node: NodeId) -> None:
         """Handle a node's session closing."""
+
+    def record_node_support(self, node: NodeId, *, is_supported: bool) -> None:
+        """Record whether this leader supports the version of a node that is registering."""
 
     def record_observed_address(self, node: NodeId, address: str) -> None:
         """Record the address to which NAT translated a node's connection, or an empty string."""
@@ -194,6 +194,14 @@ class AgentStreams:
             await self._reads.fresh()
         if node not in self._state.nodes or self._state.nodes[node].backed_up_at is not None:
             raise NotFound(f"node {node} is not in the cluster")
+        is_supported = request.measures_storage  # 0.5.0 is the first version that sets it.
+        self._watcher.record_node_support(node, is_supported=is_supported)
+        if not is_supported:
+            # After NotFound, Unauthenticated, or PermissionDenied, the node would stop its tasks as a removed one.
+            raise FailedPrecondition(
+                f"cannot register node {self._state.nodes[node].name or node}, because its version is older than "
+                "0.5.0: upgrade swarmbus on that host to the leader's version"
+            )
         fresh = SessionId(self._ids.new("session"))
         now = self._clock.wall()
         try:
@@ -274,13 +282,10 @@ class AgentStreams:
             await self._reads.fresh()
         if (raft := self._leadership.status) is not None and raft.forced_at:
             self.images.record_rewind(raft.forced_at)
-        if request.wants_retained_images:  # The node may have been rolled back to version 0.4.0.
-            self.images.remove_report(node)
         return HeartbeatReply(
             period_s=period_s,
             metrics=choose_metric_commands(self._state, node, self._watcher.get_node_services(node)),
             images=self.images.instruct(node, request.images, now),
-            retained_images=self.images.index.list_retained_images() if request.wants_retained_images else (),
         )
 
     def _build_session_message(self, stream: _SessionStream, node: Node) -> SessionMessage | None:
@@ -356,17 +361,6 @@ class AgentStreams:
         if stream is not None:
             stream.pending_requests.append(request)
             stream.wake_up.notify()
-
-    def image_query_nodes(self) -> set[NodeId]:
-        """Return the nodes that support image queries, provided that they have an engine."""
-        return {node for node, stream in self._sessions.items() if stream.supports_image_queries}
-
-    def get_stored_login_nodes(self) -> set[NodeId]:
-        """Return the connected nodes whose version uses stored registry logins."""
-        return {node for node, stream in self._sessions.items() if stream.uses_stored_logins}
-
-    def can_measure_storage(self, node: NodeId) -> bool:
-        return node in self._sessions and self._sessions[node].measures_storage
 
     def get_connected_nodes(self) -> set[NodeId]:
         return set(self._sessions)

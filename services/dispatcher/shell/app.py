@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import gc
-from collections.abc import AsyncGenerator, Callable, Collection, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, suppress
 from typing import TypeVar
 
@@ -72,7 +72,6 @@ from swarmbus.kit.messages import (
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.registry_logins import CHECK_LOGIN
 from swarmbus.kit.messages.store import RaftStatus
-from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Object, Secret
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.log import Log
@@ -271,9 +270,6 @@ class DispatcherApp:
 
     def get_image_copies(self) -> ImageCopies | None:
         return None if self._term is None else self._term.agents.images
-
-    def outdated_gateways(self) -> Collection[NodeId]:
-        return () if self._term is None else self._term.routing.outdated_gateways
 
     async def wait_for_access_change(self, changed: Object, within_s: float) -> None:
         if self._term is not None:

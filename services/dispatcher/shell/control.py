@@ -27,7 +27,6 @@ from swarmbus.dispatcher.core.control import (
     stack_images,
 )
 from swarmbus.dispatcher.core.control import volumes as volume_rules
-from swarmbus.dispatcher.core.control.port_policies import check_gateways_support
 from swarmbus.dispatcher.core.control.rebalance import rebalance
 from swarmbus.dispatcher.core.control.task_list import count_tasks, list_tasks
 from swarmbus.dispatcher.core.health.listing import list_issues
@@ -171,14 +170,10 @@ class ControlApi:
                 yield control.StatusesReply(statuses=(services.compute_service_status(state, each),))
 
         def handle_create_service(request: control.CreateServiceRequest, fresh: str) -> RequestResult:
-            result = services.create_service(state, request, ServiceId(fresh), on.now(), on.leader.raft)
-            check_gateways_support(state, request.spec, on.leader.outdated_gateways())
-            return result
+            return services.create_service(state, request, ServiceId(fresh), on.now(), on.leader.raft)
 
         def handle_update_service(request: control.UpdateServiceRequest) -> RequestResult:
-            result = services.update_service(state, request, on.now(), on.leader.raft)
-            check_gateways_support(state, request.spec, on.leader.outdated_gateways())
-            return result
+            return services.update_service(state, request, on.now(), on.leader.raft)
 
         def handle_get_task(request: control.GetRequest) -> control.TaskReply:
             found = object_lookup.find_task(state, request.ref)
@@ -422,7 +417,7 @@ class ControlApi:
             return control.DepartReply(abandoned=abandoned, stranded=nodes.describe_directories_on_node(state, node_id))
         copies: control.ImageCopyState = "" if request.is_draining else self._get_copy_state(node_id)
         if copies == "copying":
-            # A client of version 0.4.0 keeps waiting only while tasks remain.
+            # The client keeps waiting only while tasks remain.
             return control.DepartReply(tasks=max(1, nodes.count_live_tasks(state, node_id)), image_copies=copies)
         images = "" if request.is_draining else self._describe_last_images(node_id)
         await requests.change(

@@ -5,11 +5,8 @@ It runs only on the leader.
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 from swarmbus.dispatcher.core.brokers.image_resolution import (
     choose_resolver_node,
-    list_resolver_nodes,
     parse_login_check,
     parse_resolved_image,
 )
@@ -22,7 +19,6 @@ from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, reject
 from swarmbus.kit.messages.images import ImageQuestion, ImageResult, RegistryImage, ResolveImage
 from swarmbus.kit.messages.registry_logins import CheckLoginRequest, LoginCheck
-from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
 from swarmbus.kit.model.security.shared_pool import SharedPool
 from swarmbus.kit.model.security.stored_logins import decode_auth, encode_auth, find_login_problems, parse_registry
@@ -57,10 +53,7 @@ class ImageLookupBroker(NodeQuestionBroker[ImageResult]):
             checks_registry=user is not None and may_resolve_locally(request.image),
         )
         with self._pool.hold(None if user is None else user.name):
-            capable = self._agents.image_query_nodes()
-            # During an upgrade, an earlier version would try only the first login.
-            current = list_resolver_nodes(self._state, capable & self._agents.get_stored_login_nodes())
-            return parse_resolved_image(await self._query_node(question, current or capable))
+            return parse_resolved_image(await self._query_node(question))
 
     async def check_login(self, context: Context, request: CheckLoginRequest) -> LoginCheck:
         """Check a login against its registry. Raises FailedPrecondition if the registry rejects it."""
@@ -77,11 +70,11 @@ class ImageLookupBroker(NodeQuestionBroker[ImageResult]):
         )
         with self._pool.hold(None if user is None else user.name):
             try:
-                reply = await self._query_node(question, self._agents.get_stored_login_nodes())
+                reply = await self._query_node(question)
             except FailedPrecondition as error:
                 reply = ImageResult(question_id=question.question_id, error=error.message)
-        outdated = self._agents.get_connected_nodes() - self._agents.get_stored_login_nodes()
-        return parse_login_check(self._state, registry, reply, outdated)
+        return parse_login_check(registry, reply)
 
-    async def _query_node(self, question: ImageQuestion, capable_nodes: Collection[NodeId]) -> ImageResult:
-        return await self._send(choose_resolver_node(self._state, capable_nodes), question, RESPONSE_TIMEOUT_S)
+    async def _query_node(self, question: ImageQuestion) -> ImageResult:
+        node = choose_resolver_node(self._state, self._agents.get_connected_nodes())
+        return await self._send(node, question, RESPONSE_TIMEOUT_S)

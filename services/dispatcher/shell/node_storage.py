@@ -37,8 +37,6 @@ class NodeStorageBroker(NodeQuestionBroker[StorageResult]):
         failure = f"cannot {'prune' if prunes else 'measure'} the disks of node {node.name or node.id}"
         if node.id not in self._agents.get_connected_nodes():
             raise FailedPrecondition(f"{failure}: it is down or disconnected")
-        if not self._agents.can_measure_storage(node.id):
-            raise FailedPrecondition(f"{failure}: it runs an earlier version of swarmbus; upgrade it first")
         question = StorageQuestion(question_id=self._new_id(), prunes=prunes)
         reply = await self._send(node.id, question, RESPONSE_TIMEOUT_S)
         return replace(reply.storage, node_id=node.id, hostname=node.name)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar, cast
@@ -62,7 +62,6 @@ from swarmbus.kit.messages.method import Call, Empty
 from swarmbus.kit.messages.methods_part import list_feature_methods
 from swarmbus.kit.messages.secrets_configs import ACCESS_WAIT_S
 from swarmbus.kit.messages.store import RaftStatus
-from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Object
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.value import Value
@@ -142,9 +141,6 @@ class LeaderStateProvider(Protocol):
 
     def get_image_copies(self) -> ImageCopies | None:
         """Return the nodes that have each uploaded image. Only the leader has them."""
-
-    def outdated_gateways(self) -> Collection[NodeId]:
-        """Return the nodes whose gateways don't support access controls. Only the leader knows them."""
 
     async def wait_for_access_change(self, changed: Object, within_s: float) -> None:
         """Wait until gateways enforce a service's access controls or a secret's passwords. Raises FailedPrecondition."""

@@ -83,10 +83,6 @@ class RoutingTablePublisher:
         self._release = release
         self._routes = RouteStreams(state, interval_s, is_deferred=is_deferred)
         self._overlays = OverlayStreams(OverlayTableBuilder(state), interval_s)
-        self.outdated_gateways: set[NodeId] = set()
-        """The nodes whose gateway, when it last connected, didn't support access controls and request rewriting."""
-        self.gateways_without_reports: set[NodeId] = set()
-        """The nodes whose gateway, when it last connected, didn't report load. Control loops hold this same set."""
         self._gateways = ConnectionDraining(self._is_restarting)
         self._overlay_nodes = ConnectionDraining(self._is_restarting)
         self._unpublished_access: dict[ServiceId, float] = {}
@@ -124,8 +120,6 @@ class RoutingTablePublisher:
             self.defer_task_shutdown(event.old, event.new)
         elif event.table is Table.NODE and event.new is None:
             self.remove_node(NodeId(event.object.id))
-            # A node that is only down stays in this set, because it can return without reopening its route stream.
-            self.gateways_without_reports.discard(NodeId(event.object.id))
             self._gateways.confirmed_epochs.pop(NodeId(event.object.id), None)
         elif isinstance(event.old, Service) and cancels_minimum_drain(
             event.old, self._state.services.get(event.old.id)
@@ -181,8 +175,10 @@ class RoutingTablePublisher:
         self._routes.builder.set_request_logging(service, is_logged=is_logged)
         self._wake()
 
+    def record_node_support(self, node: NodeId, *, is_supported: bool) -> None:
+        self._routes.record_node_support(node, is_supported=is_supported)
+
     def remove_node(self, node: NodeId) -> None:
-        self.outdated_gateways.discard(node)
         self._gateways.remove_gateway(node)
         self._overlay_nodes.remove_gateway(node)
 
@@ -299,9 +295,6 @@ class RoutingTablePublisher:
     def get_port_problems(self, leader: NodeId) -> Mapping[NodeId, Sequence[PortProblem]]:
         """Return the port problems by node. Ports that were omitted from the table are listed under the leader."""
         found: dict[NodeId, Sequence[PortProblem]] = self._gateways.get_port_problems()
-        for node in sorted(self.outdated_gateways):
-            if unsupported := self._routes.builder.get_outdated_gateway_problems(node):
-                found[node] = (*unsupported, *found.get(node, ()))
         if omitted := self._routes.builder.get_port_problems():
             found[leader] = (*omitted, *found.get(leader, ()))
         return found
@@ -322,14 +315,6 @@ class RoutingTablePublisher:
         self._gateways.on_gateway_connected(node, self._clock.wall() + backlog_s if backlog_s > 0.001 else None)
         if node in self._connect_events:
             self._connect_events.pop(node).set()
-        if request.has_policies:
-            self.outdated_gateways.discard(node)
-        else:
-            self.outdated_gateways.add(node)
-        if request.reports_traffic:
-            self.gateways_without_reports.discard(node)
-        else:
-            self.gateways_without_reports.add(node)
         if request.was_busy:
             self.record_gateway_load(node, 1.0)
         if request.mesh_port or self._routes.builder.is_stale:
@@ -370,7 +355,7 @@ class RoutingTablePublisher:
             async with aclosing(self._overlays.watch(self._state, node, request)) as tables:
                 self._wake()
                 async for shared in tables:
-                    for part in shared.parts if request.in_parts else (shared.table,):
+                    for part in shared.parts:
                         yield part
         finally:
             self._overlay_nodes.on_gateway_disconnected(node, self._clock.wall())

@@ -24,7 +24,6 @@ from swarmbus.kit.model.actors import split_actor
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.users import User
-from swarmbus.kit.model.states import NodeState, Role
 from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.stored_operations import (
     LINES_MAX,
@@ -38,8 +37,6 @@ from swarmbus.kit.model.stored_operations import (
     limit_text,
 )
 from swarmbus.kit.model.syntax.value_parsing import format_duration
-from swarmbus.kit.model.typed_data.node_reports import has_capability
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.transaction import Op
 from swarmbus.kit.wire.codec import decode_strict
@@ -150,17 +147,6 @@ class OperationRunner(LeaderRunner[str]):
             return result
 
         return admit
-
-    def _check_can_run(self) -> None:
-        super()._check_can_run()
-        for node in self._state.nodes.values():
-            is_other_manager = node.role is Role.MANAGER and node.id != self._requests.runtime.node.facts.node_id
-            if (
-                is_other_manager
-                and node.status.state is NodeState.READY
-                and not has_capability(node, NodeCapability.STORED_OPERATIONS)
-            ):
-                raise errors.Unimplemented(f"manager {node.name} runs an earlier version, which has no operations")
 
     async def _load_kind(self, name: str) -> AnyOperationKind:
         if name not in self._kinds:

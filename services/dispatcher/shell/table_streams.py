@@ -68,19 +68,14 @@ class _SharedRoutes:
     def _choose_variant(self, group: int | None) -> int | None:
         return group if group is not None and self._subsets.has_large_routes else None
 
-    def get_parts(self, node: NodeId, request: WatchRoutes, group: int | None) -> tuple[RouteTable, ...]:
+    def get_parts(self, node: NodeId, group: int | None) -> tuple[RouteTable, ...]:
         """Return a gateway's messages. Without a group, they have every backend."""
         group, served = self._choose_variant(group), tuple(node in each for each in self._serving_nodes)
-        key = group, served, request.in_parts, request.has_policies, request.reports_traffic or node
+        key = group, served
         if key not in self._variants:
-            table = filter_table_for_node(
-                self.table if group is None else self._subsets.build_group_table(group),
-                node,
-                has_policies=request.has_policies,
-                reports_traffic=request.reports_traffic,
-            )
+            table = filter_table_for_node(self.table if group is None else self._subsets.build_group_table(group), node)
             shrink = split_large_routes if group is None else pack_backends
-            self._variants[key] = tuple(split_stream_message(shrink(table))) if request.in_parts else (table,)
+            self._variants[key] = tuple(split_stream_message(shrink(table)))
         if group is None or not (own := self._subsets.get_own_backends(node)):
             return self._variants[key]
         *first, last = self._variants[key]
@@ -154,6 +149,7 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
         self._groups = GatewayGroups()
         self._watchers: dict[NodeId, dict[StreamSignal, _RouteSubscriber]] = {}
         self._full_table: _SharedRoutes | None = None
+        self._unsupported_nodes: set[NodeId] = set()
 
     @property
     def is_urgent(self) -> bool:
@@ -166,15 +162,22 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
             for wake_up in self._watchers.get(node, ()):
                 wake_up.notify()
 
+    def record_node_support(self, node: NodeId, *, is_supported: bool) -> None:
+        """Record whether this leader supports a node's version. If not, the node's tables have no routes."""
+        if is_supported == (node in self._unsupported_nodes):
+            self._unsupported_nodes ^= {node}
+            for watcher in self._watchers.get(node, {}).values():
+                self._restart_queue(watcher)
+                watcher.wake_up.notify()
+
     async def watch(self, node: NodeId, request: WatchRoutes) -> AsyncGenerator[RouteTable, None]:
         """Yield the parts of the route table and its changes for as long as this manager is the leader."""
         wake_up, group, queue = self.wake_ups.add(), self._groups.join(), deque([self._get_full_table()])
         watcher = self._watchers.setdefault(node, {})[wake_up] = _RouteSubscriber(node, wake_up, queue)
-        accepts_subsets = request.accepts_packed_subsets and request.in_parts and not request.serves_discovery
         try:
             while True:
                 is_large = len(self._view.nodes) > LARGE_CLUSTER_NODES
-                has_subsets = accepts_subsets and is_large and node not in self.busy_gateways
+                has_subsets = is_large and not request.serves_discovery and node not in self.busy_gateways
                 if watcher.group is not None and not has_subsets:
                     self._restart_queue(watcher)
                 watcher.group = group if has_subsets else None
@@ -185,7 +188,12 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
                     await self.turns.wait(node, turn_s)
                     wake_up.raise_if_failed()
                 while queue:
-                    for part in queue.popleft().get_parts(node, request, watcher.group):
+                    shared = queue.popleft()
+                    if node in self._unsupported_nodes or not request.has_policies:
+                        # An error would leave the gateway with its last table, whose access controls become stale.
+                        yield replace(shared.table, routes=(), removed=())
+                        continue
+                    for part in shared.get_parts(node, watcher.group):
                         yield part
         finally:
             self.wake_ups.remove(wake_up)

@@ -17,8 +17,6 @@ from functools import partial
 from typing import TypeVar
 
 from swarmbus.dispatcher.config import DispatcherSettings
-from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
-from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.control_loops import apply_volume_report, create_control_loops
 from swarmbus.dispatcher.core.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.local_volumes.pin_reports import list_changed_pins, list_pins_for_node
@@ -144,8 +142,6 @@ class LeaderTerm:
             release=self.agents.on_task_drained,
             is_deferred=True,
         )
-        self.planning.loop(AutoscaleLoop).gaps.outdated_gateways = self.routing.gateways_without_reports
-        self.planning.loop(CanaryLoop).gateways_without_reports = self.routing.gateways_without_reports
         self.intake.record_gateway_load = self.routing.record_gateway_load
         self.logs = LogStreams(state, runtime.ids, self.agents, self.routing)
         self.exec_streams = ExecStreams(state, runtime.ids, store, reads, self.agents, self._count_command)
@@ -326,16 +322,14 @@ class LeaderTerm:
     async def watch_routes(self, context: Context, request: WatchRoutes) -> AsyncGenerator[RouteTable, None]:
         """Stream the route table to a gateway. While the stream is open, no report means no traffic."""
         node, recorder = NodeId(context.caller.node_id), self.intake.recorder
-        if request.reports_traffic:
-            recorder.on_gateway_connected(node)
+        recorder.on_gateway_connected(node)
         try:
             with self._site_detector.track_gateway(node, request.mesh_port):
                 async with aclosing(self.routing.watch_routes(context, request)) as tables:
                     async for table in tables:
                         yield table
         finally:
-            if request.reports_traffic:
-                recorder.on_gateway_disconnected(node)
+            recorder.on_gateway_disconnected(node)
 
     async def handle_traffic_report(self, context: Context, report: TrafficReport) -> TrafficReportReply:
         now = self.runtime.clock.wall()
@@ -364,6 +358,9 @@ class LeaderTerm:
     def on_node_connected(self, node: NodeId) -> Sequence[NodeRequest]:
         pins = list_pins_for_node(self.state, self.planning.loop(VolumePinningLoop), node)
         return (*self.logs.on_node_connected(node), *pins)
+
+    def record_node_support(self, node: NodeId, *, is_supported: bool) -> None:
+        self.routing.record_node_support(node, is_supported=is_supported)
 
     def record_observed_address(self, node: NodeId, address: str) -> None:
         self._site_detector.record_observed_address(node, address)

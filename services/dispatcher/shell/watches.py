@@ -192,10 +192,7 @@ class WatchStreams:
 
 
 _DEFAULT_TABLES = frozenset(Table) - {Table.LOCAL_VOLUME}
-"""The tables to watch if a client specifies none.
-
-Local volumes are excluded, because older clients can't decode them.
-"""
+"""The tables to watch if a client specifies none, as ``WatchObjects.tables`` defines."""
 
 
 def _parse_requested_tables(request: WatchObjects) -> frozenset[Table]:

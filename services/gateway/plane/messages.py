@@ -297,7 +297,7 @@ class WorkerTraffic(NamedTuple):
 
     services: dict[str, TrafficSample]
     busy_tasks: Sequence[str] = ()
-    """The tasks that have an open connection now. If empty, the field isn't sent, because earlier gateways lack it."""
+    """The tasks that have an open connection now."""
 
 
 class HeldClientsReport(NamedTuple):
@@ -378,8 +378,7 @@ class MalformedLine(Exception):
 
 
 def encode(message: Message) -> bytes:
-    fields = message[:1] if isinstance(message, WorkerTraffic) and not message.busy_tasks else message
-    return json.dumps([_NAMES[type(message)], *fields], separators=(",", ":")).encode() + b"\n"
+    return json.dumps([_NAMES[type(message)], *message], separators=(",", ":")).encode() + b"\n"
 
 
 def _decode_settings(fields: Iterable[Any]) -> PortSettings:
@@ -392,8 +391,7 @@ def decode(line: bytes) -> Message:
     """Parse one line into a message. Raises MalformedLine if the line is invalid."""
     try:
         kind, *fields = json.loads(line)
-        # A worker of an earlier version may respond to a health check before it is retired. Its third field is a map.
-        message = KINDS[kind](*(fields[:2] if kind == "Health" and not isinstance(fields[-1], list) else fields))
+        message = KINDS[kind](*fields)
     except (ValueError, LookupError, TypeError) as error:
         raise MalformedLine(f"{type(error).__name__}: {line[:80]!r}") from error
     if isinstance(message, RouteTableUpdate):

@@ -17,7 +17,6 @@ import signal
 import socket
 import sys
 from functools import partial
-from typing import Any
 
 from swarmbus.gateway.core.load_balancing.latency import LatencyHistogram
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget, RandomSource
@@ -189,9 +188,7 @@ class DataPlaneWorker:
                 self._send_traffic()
 
     def _send_traffic(self) -> None:
-        samples: dict[str, Any] = self._ports.take_traffic_samples()
-        if self._ending:  # After a downgrade, the gateway that retired this worker can't decode ``gateway_errors``.
-            samples = {key: sample[:-1] for key, sample in samples.items()}
+        samples = self._ports.take_traffic_samples()
         backends = self._ports.list_backends() if samples and not self._ending else ()
         self._send_to_gateway(WorkerTraffic(samples, [target.task_id for target in backends if target.open]))
 

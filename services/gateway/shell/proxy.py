@@ -364,8 +364,8 @@ class _RequestState:
     def meta(self) -> Meta:
         """The metadata of the current attempt.
 
-        A request that the leader must judge is forwarded with the user role. The leader of an earlier release rejects
-        that role, and would otherwise run the request with an admin's permissions.
+        A request that the leader must judge is forwarded with the user role, so that it doesn't run with an admin's
+        permissions.
         """
         meta, user, caller = self._request.meta, self._request.user, self._request.meta.caller
         needs_check = user is not None and user.role is not UserRole.ADMIN and self._request.name in CHECKED_BY_LEADER

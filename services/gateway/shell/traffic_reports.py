@@ -45,7 +45,7 @@ class TrafficCollector:
         """The numbers of the workers, and the channels of the retired workers, whose replies are missing."""
         self._is_complete = asyncio.Event()
         self._retired: dict[WorkerControlChannel, bool] = {}
-        """Whether each retired worker counts traffic. A request would be a protocol error for an earlier release."""
+        """Whether each retired worker has sent the unrequested sample that starts its reports."""
 
     def add_retired_worker(self, channel: WorkerControlChannel) -> None:
         """Count a replaced worker's open connections until it exits."""

@@ -16,8 +16,6 @@ from typing import Any, TypeVar
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.stack_requests import QUERY_TIMEOUT_S, StackScopedRequestHandler
 from swarmbus.kit.bus.api import Meta
-from swarmbus.kit.bus.requests import may_lack_multipart
-from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages import control, diagnosis, secrets_configs, volumes
 from swarmbus.kit.messages.method import Call, Feed
 from swarmbus.kit.messages.redaction import (
@@ -124,12 +122,8 @@ class UserRequestHandler:
     async def call_and_merge_parts(self, method: Call[RequestT, ReplyT], request: ProxiedApiRequest) -> ReplyT:
         """Return the complete reply, with its parts joined."""
         if method.in_parts:
-            try:
-                async with aclosing(self._proxy.parts(request)) as parts:
-                    return join_parts([decode(method.reply, part) async for part in parts])
-            except InvalidArgument as error:
-                if not may_lack_multipart(error):
-                    raise
+            async with aclosing(self._proxy.parts(request)) as parts:
+                return join_parts([decode(method.reply, part) async for part in parts])
         return decode(method.reply, await self._proxy.call(request))
 
 

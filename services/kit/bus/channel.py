@@ -95,7 +95,7 @@ class Channel:
             self.kill(error)
 
     def accept_batches(self) -> None:
-        """Send an empty batch frame, which signals that this side accepts batches. Older peers ignore it."""
+        """Send an empty batch frame, which signals that this side accepts batches."""
         if not self._accepts_batches:
             self._accepts_batches = True
             self._send(frames.Batch(encode(frames.BatchBody([]))))

@@ -17,7 +17,6 @@ from swarmbus.kit.bus.requests import (
     MULTIPART_TIMEOUT_FACTOR,
     RETRY_MS,
     check_message_size,
-    may_lack_multipart,
     request,
     resolve_future,
 )
@@ -26,7 +25,6 @@ from swarmbus.kit.errors import (
     DeadlineExceeded,
     Details,
     ErrorReason,
-    InvalidArgument,
     ResourceExhausted,
     SwarmError,
     Unavailable,
@@ -93,11 +91,7 @@ class Connection(Channel):
         until = self._loop.time() + (method.timeout_s if timeout_s is None else timeout_s)
         body = encode(request)
         if method.in_parts:
-            try:
-                return await self._call_in_parts(method, body, until, meta)
-            except InvalidArgument as error:
-                if not may_lack_multipart(error):
-                    raise
+            return await self._call_in_parts(method, body, until, meta)
         return decode(
             method.reply, await self.call_raw(method.name, body, timeout_s=until - self._loop.time(), meta=meta)
         )

@@ -8,7 +8,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarmbus.kit.bus.call_types import Limits, Meta
-from swarmbus.kit.errors import Details, InvalidArgument, ResourceExhausted, SwarmError
+from swarmbus.kit.errors import Details, ResourceExhausted, SwarmError
 from swarmbus.kit.runtime.telemetry import tracing
 from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.codec import encode
@@ -44,11 +44,6 @@ def check_message_size(name: str, size: int, limits: Limits) -> None:
         raise ResourceExhausted(
             f"{name}: a message of {size} bytes is larger than the {limits.frame_bytes_max} allowed"
         )
-
-
-def may_lack_multipart(error: InvalidArgument) -> bool:
-    """Return whether an error could come from an older peer that doesn't support multipart replies."""
-    return not error.problems
 
 
 def resolve_future(future: asyncio.Future[ResultT], result: ResultT | SwarmError) -> None:

@@ -92,7 +92,7 @@ def _confirm_convergence(progress: Progress, reply: WhyReply, *, stalled_s: floa
             "its access controls aren't on every gateway yet",
         )
         return replace(progress, stage=stage, message=message, is_timed_out=is_timed_out)
-    # A port can be closed on only some nodes, and a leader of an earlier release reports only findings.
+    # A port can be closed on only some nodes.
     waits = dict.fromkeys(describe_finding(finding) for finding in reply.findings if finding.port or finding.volume)
     if waits:
         return replace(progress, message=f"but it waits for {'; '.join(waits)}")

@@ -208,10 +208,7 @@ class UpdateServiceRequest(Order, frozen=True, kw_only=True):
     pause: bool = False
     resume: bool = False
     knows_port_policies: bool = False
-    """Whether the client preserves port options such as ``allow``. An older client drops them when it reads a spec.
-
-    Clients set this only for a service that has such options, because older managers reject the field.
-    """
+    """Whether the update removes port options such as ``allow`` on purpose."""
     promote: bool = False
     """Whether to advance a canary release to its next step."""
     promote_fully: bool = False
@@ -221,14 +218,14 @@ class UpdateServiceRequest(Order, frozen=True, kw_only=True):
     known_features: tuple[str, ...] = ()
     """The features in ``spec_features.py`` that the update removes on purpose, other than port policies."""
     restores_volumes: bool = False
-    """With ``rollback``, whether the service also returns to its earlier data. Older managers always do that."""
+    """With ``rollback``, whether the service also returns to its earlier data."""
     drops_protections: bool = False
     """Whether ports may lose protections, such as ``basic-auth``. Otherwise, an update fails, and a rollback keeps them."""
 
 
 def build_spec_update(service: Service, spec: ServiceSpec) -> UpdateServiceRequest:
     """Return the request that replaces a service's spec. It has no field that the service's managers don't know."""
-    from swarmbus.kit.model.workloads.spec_features import PORT_POLICIES, list_removed_features  # noqa: PLC0415 - slow to import
+    from swarmbus.kit.model.previous_release.spec_features import PORT_POLICIES, list_removed_features  # noqa: PLC0415 - slow to import
 
     removed = list_removed_features(service.spec, spec)
     return UpdateServiceRequest(

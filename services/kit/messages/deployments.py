@@ -64,7 +64,7 @@ class ExposedVolume(Value, frozen=True, kw_only=True):
 
 class CheckDeploymentReply(Value, frozen=True, kw_only=True):
     exposed_volumes: tuple[ExposedVolume, ...] | None = None
-    """None for a user who isn't an admin, and from a leader of version 0.4.0 or earlier."""
+    """None for a user who isn't an admin."""
 
 
 CHECK_DEPLOYMENT = declare_user_query("control.check_deployment", CheckDeploymentRequest, CheckDeploymentReply)

@@ -21,7 +21,7 @@ class HostUsage(Value, frozen=True, kw_only=True):
     used_memory_bytes: int
     """The memory that isn't available to new processes. Caches that the kernel can reclaim don't count."""
     available_memory_bytes: int = 0
-    """The memory that a new task can use, within the limits of the node's own cgroups. 0 from earlier releases."""
+    """The memory that a new task can use, within the limits of the node's own cgroups."""
 
 
 class DiskCategory(Value, frozen=True, kw_only=True):
@@ -82,7 +82,7 @@ class NodeUsageRequest(Value, frozen=True, kw_only=True):
 
 
 class NodeUsageList(Value, frozen=True, kw_only=True):
-    """The usage of each connected node. Nodes of earlier releases report none."""
+    """The usage of each connected node."""
 
     nodes: tuple[NodeUsage, ...] = ()
 

@@ -83,7 +83,6 @@ class LogLine(Value, frozen=True, kw_only=True):
     unfinished: bool = False
     """Whether the line continues in the next entry for this task and stream."""
     service_name: str = ""
-    """Empty if the node runs an older version."""
     stack: str = ""
     """The stack that the service was in. Set only for the lines of removed tasks."""
 

@@ -175,12 +175,9 @@ class WatchOverlays(Value, frozen=True, kw_only=True):
     It is reported only after the port is open, so that no node sends to it earlier.
     """
     tunnel: str = ""
-    """The tunnel implementation: ``wireguard`` (in the kernel) or ``wireguard-go``.
-
-    Empty if the node runs a version that doesn't forward gateway connections to its tasks.
-    """
+    """The tunnel implementation: ``wireguard`` (in the kernel) or ``wireguard-go``."""
     in_parts: bool = False
-    """Whether the node accepts large tables in parts."""
+    """Always set, because a 0.5.0 leader checks it."""
 
 
 class OverlayTable(Part, frozen=True, kw_only=True):

@@ -41,8 +41,6 @@ class LoginCheck(Value, frozen=True, kw_only=True):
 
     problem: str = ""
     """The reason that the login couldn't be checked. Empty if the registry accepted it."""
-    outdated_nodes: tuple[str, ...] = ()
-    """The connected nodes with an engine whose version ignores stored logins."""
 
 
 class LogoutRequest(Order, frozen=True, kw_only=True):

@@ -171,16 +171,14 @@ class WatchRoutes(Value, frozen=True, kw_only=True):
 
     mesh_port: int = 0
     """The port on the node's address for connections from other gateways, or 0 if the gateway accepts none."""
-    in_parts: bool = False
-    """Whether the gateway accepts large tables in parts."""
     has_policies: bool = False
-    """Whether the gateway supports access controls and request rewriting. If not, such routes have no backends."""
-    reports_traffic: bool = False
-    """Whether the gateway reports load, wakes services, and splits traffic. If not, it can't select canary tasks."""
+    """Always set. A gateway without it would ignore access controls, so it gets no routes."""
     serves_discovery: bool = False
     """Whether the gateway lists the addresses of tasks for external clients, over HTTP or DNS."""
+    in_parts: bool = False
+    reports_traffic: bool = False
     accepts_packed_subsets: bool = False
-    """Whether a route can have only some of its backends, in ``packed_backends``. ``more_backends`` can repeat them."""
+    """Always set, like the two fields above, because a 0.5.0 leader checks them."""
     was_busy: bool = False
     """The previous leader's last ``TrafficReportReply.is_busy``."""
 

@@ -101,7 +101,7 @@ class RotateConfigRequest(Order, frozen=True, kw_only=True):
     data: bytes
     request_id: str = ""
     skipped: tuple[str, ...] = ()
-    """The names of the services that keep their version. A leader of an earlier release updates them too."""
+    """The names of the services that keep their version."""
 
 
 class Rotation(Value, frozen=True, kw_only=True):

@@ -36,9 +36,9 @@ class ResponseCounts(Value, frozen=True, kw_only=True, array_like=True):
     latencies: dict[Annotated[int, Meta(ge=0, lt=BUCKETS)], Count] = {}
     """The time to the response head: the count in each nonempty bucket of ``kit/model/status/latency.py``."""
     gateway_errors: Count = 0
-    """The part of ``errors`` for which no task accepted the connection. Gateways of earlier releases report 0."""
+    """The part of ``errors`` for which no task accepted the connection."""
     client_errors: Count = 0
-    """The number of 4xx statuses and client timeouts, only in ``CanaryCounts``. Earlier releases report 0."""
+    """The number of 4xx statuses and client timeouts, only in ``CanaryCounts``."""
 
 
 class CanaryCounts(Value, frozen=True, kw_only=True, array_like=True):

@@ -36,15 +36,15 @@ class SessionRequest(Value, frozen=True, kw_only=True):
     addr: str = ""
     """The address at which other nodes reach this node. Empty means the source address of the connection."""
     answers_about_images: bool = False
-    """Whether the agent supports ``SessionMessage.image_questions``."""
+    """Always set. Without it, a 0.5.0 leader sends no ``SessionMessage.image_questions``."""
     run: str = ""
     """An ID that changes each time the agent starts. It distinguishes two hosts that have the same node identity."""
     uses_stored_logins: bool = False
-    """Whether the agent supports ``AssignedTask.login_ids`` and ``ImageQuestion.checks_login``."""
+    """Always set. Without it, a 0.5.0 leader has the node check no logins."""
     description_number: int = 0
     """The ``UpdateDescription.number`` of ``description``."""
     measures_storage: bool = False
-    """Whether the agent supports ``SessionMessage.storage_questions``."""
+    """Always set. The leader rejects a node without it as unsupported."""
     source_addr: str = ""
     """The connection's source address before any NAT, if the agent knows it."""
 
@@ -119,18 +119,13 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     metrics: tuple[MetricValue, ...] = ()
     images: ImageReport | None = None
     """Sent when the node's copies or the leader's list have changed, and before the node deletes blobs."""
-    wants_retained_images: bool = False
-    """Whether the reply should have ``retained_images``."""
     status_results: tuple[StatusResult, ...] | None = None
-    """The results of some or all of the node's status commands, or None if its release doesn't run them."""
+    """The results of some or all of the node's status commands."""
     unsaved_databases: tuple[UnsavedDatabases, ...] | None = None
     """The node's current results, or None if this heartbeat doesn't report them."""
     written_files: tuple[WrittenFiles, ...] = ()
     memory_kills: tuple[MemoryKills, ...] | None = None
     """The node's current results, or None if this heartbeat doesn't report them."""
-
-
-RETAINED_IMAGES_MAX = 4000
 
 
 class HeartbeatReply(Value, frozen=True, kw_only=True):
@@ -140,9 +135,6 @@ class HeartbeatReply(Value, frozen=True, kw_only=True):
     metrics: tuple[MetricCommand, ...] = ()
     """All of the metric commands that the node should run."""
     images: ImageInstructions | None = None
-    """None from a leader of version 0.4.0."""
-    retained_images: tuple[str, ...] = ()
-    """The images in the built-in registry that are needed. Only agents of version 0.4.0 request them."""
 
 
 class AwayNotice(Value, frozen=True, kw_only=True):

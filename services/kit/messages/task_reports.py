@@ -19,10 +19,7 @@ DATABASES_MAX = 8
 OUT_OF_MEMORY_S = 3600.0
 """How long an out-of-memory kill remains an issue."""
 SEARCH_DATABASES_COMMAND = ("swarmbus-search-databases",)
-"""A command for an exec session that the agent answers itself, with a line for each of the task's unsaved databases.
-
-An agent of an earlier release fails to find such a program.
-"""
+"""A command for an exec session that the agent answers itself, with a line for each of the task's unsaved databases."""
 SEARCH_FILES_COMMAND = ("swarmbus-search-files",)
 """Such a command that prints the ``WrittenFiles`` of the task's stack on its node, as a JSON list."""
 

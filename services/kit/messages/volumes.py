@@ -193,7 +193,7 @@ class VolumeProblem(Value, frozen=True, kw_only=True):
     """A description for the user."""
     remedy: str = field(default="", name="mend")
     commands: tuple[SuggestedCommand, ...] = ()
-    """The commands that the remedy shows. Earlier releases send none."""
+    """The commands that the remedy shows."""
     service: str = ""
     """The service that uses the volume, or empty if no task is waiting for it."""
     tasks: tuple[str, ...] = ()

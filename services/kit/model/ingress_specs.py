@@ -62,10 +62,7 @@ class HttpConfig(Value, frozen=True, kw_only=True):
     maintenance: bool = False
     """Whether gateways respond to every request with status 503."""
     sticky_cookie: bool = False
-    """Whether a cookie sends a client to the same task.
-
-    This isn't a ``BalanceAlgorithm``, because older gateways can't decode a route table with an unknown algorithm.
-    """
+    """Whether a cookie sends a client to the same task."""
     no_wake: tuple[str, ...] = ()
     """Paths that don't count as load. While the service is scaled to zero, gateways respond to them with status 200."""
     canary_header: str = ""
@@ -134,8 +131,7 @@ class IngressConfig(Value, frozen=True, kw_only=True):
     task_socket: bool = False
     """Whether each task listens on a Unix socket in its node's private directory, which no other user can bind.
 
-    In a route, the leader sets it only for a system task with exclusive hostnames, regardless of the spec. The spec has
-    it so that managers of earlier releases, which would route to a TCP port, can't store the service.
+    In a route, the leader sets it only for a system task with exclusive hostnames, regardless of the spec.
     """
     public: bool = False
     """Whether the port is exempt from the access controls of the service's other ports with the same target."""

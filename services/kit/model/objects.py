@@ -240,11 +240,7 @@ class Service(Named, frozen=True, kw_only=True):
     update_status: UpdateStatus | None = None
     job_status: JobStatus | None = None
     has_policy_labels: bool = False
-    """Whether the current or previous spec has port labels that older managers can't parse.
-
-    Such a manager would ignore the labels and serve the port without its access controls. Because it doesn't know this
-    field either, it can't store the service.
-    """
+    """Unused. Stored services can have it."""
     scale: ScaleStatus | None = None
     """None unless the service is autoscaled."""
 

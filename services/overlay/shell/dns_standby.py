@@ -120,14 +120,9 @@ async def _wait_for_successor(control: socket.socket, run_dir: Path, state: Stan
         # A node that is locked or has no leader doesn't start its overlay process, so restart the grace period.
         if loop.time() + state.grace_s > deadline + 1 and _is_listening(run_dir / "supervisor.sock"):
             deadline = loop.time() + state.grace_s
-        is_overlay_running = _is_listening(run_dir / "overlay.sock")
         try:
             successor, _ = control.accept()
         except BlockingIOError:
-            # An overlay process connects here before it listens. A process of an earlier release doesn't, and it
-            # can open its own sockets only after these are closed.
-            if is_overlay_running:
-                return
             await asyncio.sleep(_POLL_INTERVAL_S)
             continue
         with successor, suppress(OSError):

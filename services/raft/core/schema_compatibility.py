@@ -21,11 +21,9 @@ from msgspec import inspect
 
 from swarmbus.kit.errors import Outdated
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.previous_release.wire_names import SCHEMA_NAMES
 from swarmbus.kit.state.packed_task_writes import (
-    CreatedTasks,
     PackedTasks,
-    StatusColumns,
-    UpdatedTasks,
     decode_packed_tasks,
 )
 from swarmbus.kit.state.tables import TYPES, decode_object
@@ -41,12 +39,6 @@ _LEFT_OUT = (msgspec.NODEFAULT, list, dict, set)
 
 A field with any other default factory is always serialized, so its default value is added to the vocabulary. An older
 release can then drop the field without losing data, as long as the field has that value.
-"""
-_FIRST_NAMES: dict[type, str] = {CreatedTasks: "Births", UpdatedTasks: "Turns", StatusColumns: "Seen"}
-"""The original names of stored classes that were renamed.
-
-Members compare these names with each other, so they must not change. A renamed field keeps its original name through
-msgspec's ``rename`` option.
 """
 
 
@@ -231,4 +223,4 @@ def _enum_schema_name(value: Enum) -> str:
 
 
 def _type_schema_name(kind: type) -> str:
-    return _FIRST_NAMES.get(kind, kind.__name__)
+    return SCHEMA_NAMES.get(kind.__name__, kind.__name__)

@@ -16,11 +16,7 @@ NAME = "meetings"
 
 
 class StoredCounters(msgspec.Struct, frozen=True):
-    """The content of the handshake counter file.
-
-    It stays valid after a downgrade, because releases without handshake counters change neither the file nor the
-    counts.
-    """
+    """The content of the handshake counter file."""
 
     incarnation: str
     meetings: dict[str, HandshakeCounter]

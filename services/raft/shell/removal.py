@@ -159,7 +159,7 @@ class RemovalDetector:
         with suppress(SwarmError):  # The host of a dropped member is usually down.
             connection = await self._links.dial(record)
             try:
-                with suppress(Unimplemented):
+                with suppress(Unimplemented):  # 0.5.0 can't compare memberships.
                     await self._compare(connection)
                 delay_s = REPEAT_S
             finally:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import signal
 from pathlib import Path
@@ -11,7 +10,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.gateway.plane.messages import RetireWorkerCommand, WorkerHealthReport, decode, encode
 from swarmbus.gateway.shell import worker_link
 from swarmbus.kit.runtime.host.processes import wait_for_exit
 from tests.support.hosts.ports import free_port
@@ -82,30 +80,3 @@ def test_connections_of_retired_worker_are_counted_until_it_exits(
                 assert await collect_arrivals(running) == []
 
     run_async(scenario())
-
-
-def test_retired_worker_sends_samples_that_gateway_of_earlier_release_can_decode(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        port = free_port()
-        async with tasks("a") as (task,):
-            old = Plane(tmp_path)
-            await old.plane.start()
-            await old.show(route(port, task.backend()))
-            client, (pid,) = await PlaneClient.connect(port), old.pids
-            assert await client.send_line() == "a"
-            await old.plane.detach()
-            reader, writer = await asyncio.open_unix_connection(tmp_path / "plane.sock")
-            writer.write(encode(RetireWorkerCommand(60.0)))
-            async with asyncio.timeout(scaled(10)):
-                while (message := json.loads(await reader.readline()))[0] != "Traffic":
-                    continue
-            assert len(message[1]["web"]) == 8
-            writer.close()
-            await client.disconnect()
-            assert await wait_for_exit(pid, timeout_s=scaled(30))
-
-    run_async(scenario())
-
-
-def test_health_report_of_worker_from_earlier_release_is_accepted() -> None:
-    assert decode(b'["Health",0,{},{"80/tcp":[3,1]}]') == WorkerHealthReport(0, {})

@@ -28,7 +28,7 @@ from tests.support.waiting import scaled, wait_until
 
 pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 
-RELEASE_WITHOUT_DNS_STANDBY = "daa51ddb"
+PREVIOUS_RELEASE = "b60dbb0e"
 HTTP_PORT, TCP_PORT = 8080, 8081
 CALLS_PER_STEP = 15
 TIMEOUT_S = 90
@@ -82,7 +82,6 @@ class Traffic:
         self.http1 = HttpLoad(hosts.addresses, HTTP_PORT, pause_s=0.1)
         self.streams = StreamLoad(hosts.addresses, HTTP_PORT)
         self.callers = [node.name for node in hosts.nodes]
-        self.accepted_lookup_failures: Counter[str] = Counter()
 
     def read_outcomes(self, node: str) -> str:
         path = self._hosts.directory / f"calls-{node}"
@@ -113,7 +112,7 @@ class Traffic:
         for node in self._hosts.nodes:
             calls = self.read_calls(node.name)
             assert calls.keys() <= {"ok", "lookup failed"}, f"{step}: calls from {node.name}: {calls}"
-            assert calls["lookup failed"] <= self.accepted_lookup_failures[node.name], f"{step}: on {node.name}"
+            assert not calls["lookup failed"], f"{step}: on {node.name}"
 
 
 @contextlib.contextmanager
@@ -132,24 +131,20 @@ def has_dns_standby(node: SwarmNode) -> bool:
 
 
 def upgrade(node: SwarmNode, traffic: Traffic) -> None:
-    """Upgrade a node. The old release stops its DNS server, so lookups fail on this node until the new one serves."""
-    traffic.accepted_lookup_failures[node.name] = sys.maxsize
     node.stop()
     node.source = ROOT
     node.start()
 
     size = len(traffic.read_outcomes(node.name))
-    wait_until(lambda: "ok\nok\n" in traffic.read_outcomes(node.name)[size:], "lookups work again", TIMEOUT_S)
-    traffic.accepted_lookup_failures[node.name] = traffic.read_calls(node.name)["lookup failed"]
+    wait_until(lambda: "ok\nok\n" in traffic.read_outcomes(node.name)[size:], "lookups work", TIMEOUT_S)
     traffic.check(f"upgrade of {node.name}")
 
 
 def test_no_request_fails_during_upgrade_restart_drain_and_scale_in(tmp_path: Path) -> None:
-    """The only exceptions are the lookups that ``upgrade`` describes."""
     previous = tmp_path / "previous"
     previous.mkdir()
-    if error := export_previous_release(previous, RELEASE_WITHOUT_DNS_STANDBY):
-        pytest.skip(f"needs commit {RELEASE_WITHOUT_DNS_STANDBY}, so run `git fetch --unshallow`: {error}")
+    if error := export_previous_release(previous, PREVIOUS_RELEASE):
+        pytest.skip(f"needs commit {PREVIOUS_RELEASE}, so run `git fetch --unshallow`: {error}")
     with start_hosts(tmp_path, 3, previous) as hosts:
         manager, second, third = hosts.nodes
         hosts.create_web("--replicas", "3", "--update-order", "start-first")
@@ -181,30 +176,20 @@ def test_no_request_fails_during_upgrade_restart_drain_and_scale_in(tmp_path: Pa
             traffic.check("scale-in")
 
 
-def test_dns_standby_exits_after_downgrade_and_when_tasks_are_stopped(tmp_path: Path) -> None:
-    previous = tmp_path / "previous"
-    previous.mkdir()
-    if error := export_previous_release(previous, RELEASE_WITHOUT_DNS_STANDBY):
-        pytest.skip(f"needs commit {RELEASE_WITHOUT_DNS_STANDBY}, so run `git fetch --unshallow`: {error}")
+def test_dns_standby_exits_after_restart_and_when_tasks_are_stopped(tmp_path: Path) -> None:
     with start_hosts(tmp_path, 1) as hosts:
         (node,) = hosts.nodes
         hosts.create_web()
         hosts.create("caller", "call")
         calls = tmp_path / "calls-n1"
 
-        def restart(source: Path) -> None:
-            node.source = source
-            node.start()
-            wait_until(lambda: not has_dns_standby(node), "the standby has exited", TIMEOUT_S)
-            size = calls.stat().st_size
-            wait_until(lambda: "ok\nok\nok\n" in calls.read_text()[size:], "lookups work", TIMEOUT_S)
-
         wait_until(calls.exists, "the caller has started")
         node.stop()
         assert has_dns_standby(node)
-        restart(previous)
-        node.stop()
-        restart(ROOT)
+        node.start()
+        wait_until(lambda: not has_dns_standby(node), "the standby has exited", TIMEOUT_S)
+        size = calls.stat().st_size
+        wait_until(lambda: "ok\nok\nok\n" in calls.read_text()[size:], "lookups work", TIMEOUT_S)
         node.stop()
         state_dir = ("--state-dir", str(node.state_dir))
         assert "temporary DNS server" in "".join(run_in_host(hosts, "status", *state_dir))

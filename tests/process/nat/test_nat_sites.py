@@ -12,14 +12,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
-from tests.support.nodes.installed_nodes import export_previous_release
 from tests.support.nodes.nat_cluster import MARKS, NatCluster, nat_cluster
 from tests.support.nodes.swarm import run_swarmctl
 from tests.support.waiting import scaled, wait_until
 
 pytestmark = MARKS
-
-RELEASE_WITHOUT_SITES = "34a673b1"
 
 
 @pytest.fixture
@@ -118,18 +115,3 @@ def test_why_names_blocked_udp_port_and_rootless_worker_and_promotion_is_rejecte
     cluster.routers["attic"].allow_udp()
     cluster.get_published_route("vps", "web").wait_until_served()
     wait_until(lambda: "4245" not in str(list_issues(cluster)), "the issue is gone")
-
-
-def test_why_names_older_workers_and_other_traffic_continues(cluster: NatCluster, tmp_path: Path) -> None:
-    if reason := export_previous_release(tmp_path, RELEASE_WITHOUT_SITES):
-        pytest.skip(reason)
-    for node in (cluster.prepare_node("rack"), cluster.prepare_home("barn")):
-        node.source, node.timers = tmp_path, {}
-        node.start()
-    cluster.add_homes("attic")
-    cluster.serve_on_overlay("vps", "rack", "attic", "barn")
-    for pair in (*permutations(("vps", "rack")), *permutations(("vps", "attic")), ("barn", "vps")):
-        cluster.get_published_route(*pair).wait_until_served()
-        cluster.get_overlay_route(*pair).wait_until_served()
-    for name in ("rack", "barn"):
-        wait_for_issue(cluster, name, "older")

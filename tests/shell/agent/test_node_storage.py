@@ -179,7 +179,7 @@ def test_disk_without_inode_limit_is_not_low(monkeypatch: pytest.MonkeyPatch, to
     assert (disk.inodes, disk.is_low, disk.is_full()) == (0, False, False)
 
 
-def test_leader_forwards_prune_unless_node_is_down_or_outdated(tmp_path: Path) -> None:
+def test_leader_forwards_prune_unless_node_is_down(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with house(tmp_path) as swarm:
             await wait_for_leader(swarm)
@@ -193,12 +193,8 @@ def test_leader_forwards_prune_unless_node_is_down_or_outdated(tmp_path: Path) -
             await swarm.call(GET_NODE, GET_NODE.request(ref="n1"))
             with pytest.raises(FailedPrecondition, match="it is down"):
                 await swarm.call(MEASURE_NODE, request)
-            async with swarm.connection.open(SESSION, SessionRequest(description=description), meta=agent.meta) as old:
-                await anext(aiter(old))
-                with pytest.raises(FailedPrecondition, match="earlier version"):
-                    await swarm.call(MEASURE_NODE, request)
-            upgraded = SessionRequest(description=description, measures_storage=True)
-            async with swarm.connection.open(SESSION, upgraded, meta=agent.meta) as stream:
+            registration = SessionRequest(description=description, measures_storage=True)
+            async with swarm.connection.open(SESSION, registration, meta=agent.meta) as stream:
                 await anext(messages := aiter(stream))
                 call = swarm.tasks.spawn("prune", swarm.call(PRUNE_NODE, request))
                 while not (questions := (await anext(messages)).storage_questions):

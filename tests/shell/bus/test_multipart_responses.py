@@ -12,10 +12,10 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.kit.bus.api import Limits
-from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, ResourceExhausted, Unavailable
+from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.wire.chunking import join_parts
 from swarmbus.kit.wire.codec import encode
-from tests.support.components.buses import ECHO, KINDS, LIST, OLD, WHOLE, Line, Word, Words, line
+from tests.support.components.buses import ECHO, KINDS, LIST, WHOLE, Line, Word, Words, line
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
@@ -25,7 +25,6 @@ LONG = Word(number=5_000, data=b"x" * 500)
 EXPECTED = Words(
     about="words", words=tuple(Word(number=n, data=LONG.data) for n in range(LONG.number)), others=("one", "two")
 )
-NEWER = replace(OLD, in_parts=True)
 """The same method as a newer client declares it."""
 
 
@@ -49,20 +48,6 @@ def test_multipart_response_arrives_intact(kind: str, tmp_path: Path) -> None:
             await on.connection.call(WHOLE, Word(text="problems"))
 
     run(kind, tmp_path, check)
-
-
-def test_peer_without_multipart_support_works_when_response_fits_one_frame(tmp_path: Path) -> None:
-    async def check(on: Line) -> None:
-        few = replace(LONG, number=1_000)
-        expected = replace(EXPECTED, words=EXPECTED.words[:1_000])
-        assert await on.connection.call(NEWER, few) == expected, "the call must work with an older listener"
-        assert await on.connection.call(replace(LIST, in_parts=False), few) == expected, (
-            "the call must work with an older client"
-        )
-        with pytest.raises(ResourceExhausted, match="exceeds the frame size limit"):
-            await on.connection.call(NEWER, LONG)
-
-    run("memory-local", tmp_path, check)
 
 
 def test_slow_reader_times_out_without_blocking_others(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ def test_mesh_certificate_renewal_is_rate_limited_when_clock_is_ahead(tmp_path: 
     run_async(scenario(), timeout_s=20.0)
 
 
-def test_certificate_of_earlier_gateway_is_used_while_ca_is_unavailable(tmp_path: Path) -> None:
+def test_stored_certificate_is_used_while_ca_is_unavailable(tmp_path: Path) -> None:
     class UnavailableCa(Ca):
         async def call(self, *request: object) -> IssuedTls:
             self.requested.set()

@@ -26,7 +26,7 @@ UNUSED_BY_READS = {
     "swarmbus.client.watch",
     "swarmbus.kit.messages.deployments",
     "swarmbus.kit.messages.rebalance",
-    "swarmbus.kit.model.workloads.spec_features",
+    "swarmbus.kit.model.previous_release.spec_features",
     "swarmbus.kit.state",
 }
 

@@ -60,7 +60,7 @@ class NewLeader(AsyncExitStack):
 def test_late_route_acknowledgment_does_not_cover_tables_of_new_leader():
     async def run():
         async with NewLeader() as leader:
-            tables, _ = await leader.open(leader.routing.watch_routes, WatchRoutes())
+            tables, _ = await leader.open(leader.routing.watch_routes, WatchRoutes(has_policies=True))
             await leader.acknowledge(OLD_EPOCH)
             leader.stop_task()
             assert not leader.released
@@ -78,7 +78,7 @@ def test_acknowledgment_before_first_table_releases_no_task(is_ahead):
             leader.stop_task()
             await leader.acknowledge(leader.routing._routes.builder.epoch + is_ahead)
             assert not leader.released
-            _, table = await leader.open(leader.routing.watch_routes, WatchRoutes())
+            _, table = await leader.open(leader.routing.watch_routes, WatchRoutes(has_policies=True))
             await leader.acknowledge(table.epoch)
             assert [task.id for task in leader.released] == [leader.task.id]
 

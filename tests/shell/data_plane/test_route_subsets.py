@@ -38,8 +38,9 @@ SUBSET = BACKENDS_PER_ROUTE // NODES
 class Gateway:
     def __init__(self, routing, node, **fields):
         self.context, self.table = SimpleNamespace(caller=Caller(node_id=node)), RouteTableReplica()
-        features = dict.fromkeys(("in_parts", "has_policies", "reports_traffic", "accepts_packed_subsets"), True)
-        self.parts = routing.watch_routes(self.context, WatchRoutes(**{"mesh_port": MESH_PORT, **features, **fields}))
+        self.parts = routing.watch_routes(
+            self.context, WatchRoutes(**{"mesh_port": MESH_PORT, "has_policies": True, **fields})
+        )
         self.decoded = (decode(RouteTable, encode(part)) async for part in self.parts)
         self.updates = join_stream_parts(self.decoded)
 
@@ -88,6 +89,30 @@ def test_gateway_gets_a_subset_and_its_own_backends_until_it_is_busy():
                 assert SUBSET <= len(set(ids)) == len(ids) <= SUBSET + 1
             assert cluster.routing.record_gateway_load(task.node_id, 5.0)
             assert len(await gateway.receive()) == TASKS
+
+    run_async(scenario())
+
+
+def test_gateway_has_no_routes_while_its_node_is_unsupported():
+    async def receive_routes(gateway):
+        change = gateway.table.apply(await asyncio.wait_for(anext(gateway.updates), scaled(30)))
+        assert isinstance(change, RouteTableChange)
+        return list(gateway.table.routes)
+
+    async def scenario():
+        async with LargeCluster() as cluster:
+            assert not await receive_routes(await cluster.connect("n2", has_policies=False))
+            gateway = await cluster.connect("n1")
+            assert await receive_routes(gateway)
+            cluster.routing.record_node_support("n1", is_supported=False)
+            assert not await receive_routes(gateway)
+            cluster.swarm.scale("web", TASKS - 1)
+            cluster.swarm.settle()
+            cluster.flush()
+            assert not await receive_routes(gateway)
+            assert not await receive_routes(await cluster.connect("n1"))
+            cluster.routing.record_node_support("n1", is_supported=True)
+            assert await receive_routes(gateway)
 
     run_async(scenario())
 
@@ -252,7 +277,7 @@ def test_http_connection_is_closed_when_its_address_is_no_longer_published(tmp_p
 def test_gateways_that_need_every_backend_get_them_in_their_first_table():
     async def scenario():
         async with LargeCluster() as cluster:
-            cases = ({"accepts_packed_subsets": False}, {"serves_discovery": True}, {"was_busy": True})
+            cases = ({"serves_discovery": True}, {"was_busy": True})
             for task, fields in zip(cluster.tasks, cases, strict=False):
                 assert len(await (await cluster.connect(task.node_id, **fields)).receive()) == TASKS
 
@@ -338,8 +363,7 @@ def test_own_backends_are_added_to_a_table_with_a_route_that_is_split():
     backends = tuple(Backend(task_id=f"t{each}", node_id="n", addr="10.0.0.1", port=1) for each in range(2500))
     whole = Route(service_id="a", published_port=1, protocol=Protocol.UDP, backends=backends)
     table = RouteTable(epoch=1, full=True, routes=(whole, replace(whole, service_id="b", protocol=Protocol.TCP)))
-    request = WatchRoutes(in_parts=True, has_policies=True, reports_traffic=True)
-    parts = table_streams._SharedRoutes(table, NODES).get_parts("n", request, 0)
+    parts = table_streams._SharedRoutes(table, NODES).get_parts("n", 0)
     change = RouteTableReplica().apply(join_parts(decode(RouteTable, encode(each)) for each in parts))
     assert [set(route.backends) for route in change.routes] == [set(backends)] * 2
 
@@ -375,7 +399,7 @@ def test_only_the_backends_of_a_subset_are_compressed():
     routes = tuple(Route(service_id=f"s{each}", published_port=each, backends=tasks) for each in range(1, 200))
     routes = (replace(routes[0], certificate=b"private key"), *routes[1:], Route(service_id="s", published_port=200))
     shared = table_streams._SharedRoutes(RouteTable(epoch=1, full=True, routes=routes), NODES)
-    parts = [encode(each) for each in shared.get_parts("other", WatchRoutes(in_parts=True, reports_traffic=True), 3)]
+    parts = [encode(each) for each in shared.get_parts("other", 3)]
     expected = shared._subsets.build_group_table(3)
     assert RouteTableReplica().apply(join_parts(decode(RouteTable, each) for each in parts)).routes == expected.routes
     assert b"private key" in parts[0]
@@ -395,7 +419,7 @@ def test_stopping_task_is_a_standby_while_the_other_tasks_gateways_have_an_earli
                 node = next(each.node_id for each in cluster.tasks if each.id not in stopping)
                 cluster.routing._routes.builder.record_gateway_mesh_port(cluster.swarm.state, node, MESH_PORT)
             cluster.flush()
-            gateway = await cluster.connect("other", accepts_packed_subsets=replicas > 1)
+            gateway = await cluster.connect("other", serves_discovery=replicas == 1)
             standbys = {each.task_id for each in await gateway.receive() if each.is_standby and each.draining}
             assert bool(standbys & stopping) is not has_reconnected
 

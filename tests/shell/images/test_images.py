@@ -38,7 +38,7 @@ AMD = Platform(architecture="amd64", os="linux")
 
 
 async def engine_node(
-    swarm: DispatcherHarness, name: str, *, responds: bool = True, driver: str = "docker", role: Role = Role.MANAGER
+    swarm: DispatcherHarness, name: str, *, driver: str = "docker", role: Role = Role.MANAGER
 ) -> asyncio.Queue[ImageQuestion]:
     """Register a node, and return the queue of the queries that it receives."""
     certificate = NodeCertificate(public_key=name.encode().ljust(32), not_after=4e9)
@@ -49,8 +49,7 @@ async def engine_node(
     async def follow() -> None:
         request = SessionRequest(
             description=NodeDescription(hostname=name, drivers=(driver,)),
-            answers_about_images=responds,
-            uses_stored_logins=responds,
+            measures_storage=True,
         )
         async with swarm.connection.open(SESSION, request, meta=Agent(swarm, name).meta) as messages:
             async for message in messages:
@@ -70,7 +69,6 @@ def test_image_digest_is_resolved_only_by_manager_that_has_docker_engine(tmp_pat
             resolve_request = ResolveImage(image="shop:1", registry_auth="secret")
             with pytest.raises(FailedPrecondition, match="no manager has a Docker engine"):
                 await swarm.call(RESOLVE, resolve_request)
-            await engine_node(swarm, "a-older", responds=False)
             await engine_node(swarm, "b-other", driver="process")
             await engine_node(swarm, "b-worker", role=Role.WORKER)
             queries = await engine_node(swarm, "c-engine")

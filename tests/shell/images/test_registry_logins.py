@@ -204,7 +204,6 @@ def test_node_holds_only_current_logins_of_its_tasks(tmp_path: Path) -> None:
             assert not any(each.secrets for each in public.assignments)
             check = await swarm.call(CHECK_LOGIN, CheckLoginRequest(registry=HOST, registry_auth=credentials()))
             assert "no manager has a Docker engine" in check.problem
-            assert check.outdated_nodes == ("a", "b", "c")
 
     run_async(scenario())
 

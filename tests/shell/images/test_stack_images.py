@@ -101,6 +101,7 @@ def test_operator_can_copy_images_only_between_own_stacks() -> None:
         ("take", "--help"),
         ("manifest", "site", "../shop/" + DIGEST),
         ("remove", "site", DIGEST),
+        ("take", "site", "--shared-with=*"),
         (),
     ],
 )
@@ -109,10 +110,8 @@ def test_image_store_command_with_invalid_arguments_is_rejected(args: tuple[str,
         denial(store_command(*args), STORE, user=OPERATOR)
 
 
-def test_image_store_command_ignores_environment_directory_user_and_storage_group_set_by_caller() -> None:
-    _, request = store_command(
-        "take", "pr-7", "--shared-with=*", env=("LD_PRELOAD=x",), dir="/", user="0", terminal=True
-    )
+def test_image_store_command_ignores_environment_directory_and_user_set_by_caller() -> None:
+    _, request = store_command("take", "pr-7", env=("LD_PRELOAD=x",), dir="/", user="0", terminal=True)
     wanted = RunCommand(argv=(*STORE_COMMAND, "take", "pr-7", "--shared-with=pr-*"), input=True)
     assert authorize_store_command(CI, request.act) == wanted
 

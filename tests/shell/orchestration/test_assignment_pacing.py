@@ -109,7 +109,9 @@ def test_new_task_of_a_large_cluster_counts_as_running_only_after_its_gateway_ha
                 swarm.tasks.spawn("retry", agent.report(StatusUpdate(task_id=task_id, status=status), failure))
                 await eventually(lambda: swarm.store.state.tasks[other].status.state is TaskState.FAILED)
                 assert (report.done(), swarm.running()) == (False, [])
-                async with swarm.connection.open(routes.WATCH, routes.WatchRoutes(), meta=agent.meta) as tables:
+                async with swarm.connection.open(
+                    routes.WATCH, routes.WatchRoutes(has_policies=True), meta=agent.meta
+                ) as tables:
                     await anext(tables)
             await report
             assert len(swarm.running()) == 1

@@ -27,7 +27,7 @@ from tests.support.fakes.pki import Authority
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
-SESSION = session.SessionRequest(description=NodeDescription(hostname="m2"))
+SESSION = session.SessionRequest(description=NodeDescription(hostname="m2"), measures_storage=True)
 
 
 def test_demotion_revokes_manager_permissions_on_open_connections(tmp_path: Path) -> None:

@@ -117,7 +117,7 @@ def test_node_opens_session_when_users_hold_all_streams(tmp_path: Path) -> None:
             opened.push_async_callback(admin.close)
             opened.push_async_callback(node.close)
             assert await open_streams(opened, admin, control.WATCH, Meta(), 2000) == Limits().calls_max
-            body = encode(session.SessionRequest(description=NodeDescription()))
+            body = encode(session.SessionRequest(description=NodeDescription(), measures_storage=True))
             assert await open_streams(opened, node, session.SESSION, Meta(), 1, body=body) == 1
 
     run_async(scenario())
@@ -126,7 +126,10 @@ def test_node_opens_session_when_users_hold_all_streams(tmp_path: Path) -> None:
 def test_node_opens_session_when_another_node_holds_all_of_its_streams(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with swarm(tmp_path, 1) as (leader,), AsyncExitStack() as opened:
-            body, limit = encode(session.SessionRequest(description=NodeDescription())), Limits().calls_max
+            body, limit = (
+                encode(session.SessionRequest(description=NodeDescription(), measures_storage=True)),
+                Limits().calls_max,
+            )
             for name, wanted, accepted in ("one", limit, limit), ("one", 1, 0), ("two", 1, 1):
                 node = await leader.node(replace(worker_caller(), node_id=name))
                 opened.push_async_callback(node.close)

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import aclosing
-from types import SimpleNamespace
-from typing import cast
 
 import pytest
 from msgspec.structs import replace
@@ -13,8 +10,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.routing.connection_draining import ACK_TIMEOUT_S, LEADER_DISCOVERY_S, MINIMUM_DRAIN_S
 from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, IDLE_REASON, with_desired_state
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
-from swarmbus.kit.bus.api import Caller, Context
-from swarmbus.kit.messages.routes import AckRoutes, WatchRoutes
+from swarmbus.kit.messages.routes import AckRoutes
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import PortStatus, Task, UpdateStatus
 from swarmbus.kit.model.scaling_specs import CanaryStep
@@ -32,7 +28,6 @@ from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.fakes.clock_and_ids import ManualClock
 from tests.support.inputs.node_messages import format_restarting_message
-from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm
 
 GATEWAY = NodeId("n1")
@@ -257,16 +252,3 @@ def test_scaling_up_from_zero_does_not_wait_for_idle_connection() -> None:
     assert not cluster.is_released_after(1)
     cluster.swarm.scale("web", 1)
     assert cluster.is_released_after(0)
-
-
-def test_gateway_without_traffic_reports_stays_known_while_its_node_is_down() -> None:
-    async def scenario() -> None:
-        routing = BusyCluster().routing
-        context = cast("Context", SimpleNamespace(caller=Caller(node_id=GATEWAY)))
-        for reports_traffic in (False, True):
-            async with aclosing(routing.watch_routes(context, WatchRoutes(reports_traffic=reports_traffic))) as tables:
-                await anext(tables)
-                routing.remove_node(GATEWAY)
-                assert routing.gateways_without_reports == (set() if reports_traffic else {GATEWAY})
-
-    run_async(scenario())

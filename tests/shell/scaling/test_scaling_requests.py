@@ -95,7 +95,7 @@ async def test_scale_pins_resumes_and_sets_range(swarm: MemorySwarm, client: Cli
 
 
 @with_client
-async def test_older_client_cannot_remove_scaling_settings(swarm: MemorySwarm, client: Client) -> None:
+async def test_update_cannot_remove_scaling_settings_without_naming_them(swarm: MemorySwarm, client: Client) -> None:
     for fields in ({"autoscale": RANGE}, {"metrics": {"n": "true"}}, {"update": MANUAL}):
         service = await client.services.create(build_spec(**fields))
         version = swarm.service(NAME).meta.version

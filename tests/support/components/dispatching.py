@@ -113,7 +113,9 @@ class Agent:
         description = NodeDescription(
             hostname=self.name, drivers=self.drivers, resources=Resources(nano_cpus=8 * 10**9, memory_bytes=8 << 30)
         )
-        request = session.SessionRequest(description=description, session_id=self.session, run=self.run_id)
+        request = session.SessionRequest(
+            description=description, session_id=self.session, run=self.run_id, measures_storage=True
+        )
         try:
             async with self.house.connection.open(session.SESSION, request, meta=self.meta) as messages:
                 first = await anext(messages)
@@ -287,7 +289,7 @@ class Routes:
 
     async def follow(self, house: DispatcherHarness) -> None:
         """Apply every route change."""
-        request = routes.WatchRoutes(in_parts=True)
+        request = routes.WatchRoutes(has_policies=True)
         async with (
             house.connection.open(routes.WATCH, request, meta=house.user) as parts,
             aclosing(join_stream_parts(parts)) as tables,

@@ -123,9 +123,6 @@ class _Leader:
     def get_image_copies(self) -> None:
         return None
 
-    def outdated_gateways(self) -> tuple[()]:
-        return ()
-
 
 class Manager:
     """Connects the two shells without the gateway's proxy."""

@@ -80,7 +80,8 @@ class FakeAgent:
         description = NodeDescription(
             hostname=self.name, drivers=("fake",), resources=Resources(nano_cpus=10**12, memory_bytes=1 << 40)
         )
-        async with connection.open(session.SESSION, session.SessionRequest(description=description)) as messages:
+        request = session.SessionRequest(description=description, measures_storage=True)
+        async with connection.open(session.SESSION, request) as messages:
             first = await anext(messages)
             async with TaskOwner(self.name) as owner:
                 owner.spawn("assignments", self._follow(connection, first))

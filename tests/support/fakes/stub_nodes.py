@@ -101,7 +101,9 @@ class StubNode(FakeAgent):
             engine=EngineDescription(plugins=(NodeCapability.OVERLAY,)),
             resources=Resources(nano_cpus=10**12, memory_bytes=1 << 40),
         )
-        request = session.SessionRequest(description=description, session_id=self._session_id, run=self.name)
+        request = session.SessionRequest(
+            description=description, session_id=self._session_id, run=self.name, measures_storage=True
+        )
         async with connection.open(session.SESSION, request) as messages:
             try:
                 first = await asyncio.wait_for(anext(messages), REGISTER_TIMEOUT_S + link.pause_s)

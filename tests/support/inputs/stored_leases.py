@@ -12,7 +12,7 @@ from swarmbus.kit.state.view import StoreView
 
 
 def with_lease(spec: ServiceSpec, duration: str = "10s", scope: str = "") -> ServiceSpec:
-    """Return a spec with a lease. Its tasks need nodes that report ``NodeCapability.LEASES``."""
+    """Return a spec with a lease."""
     container = spec.task.container
     labels = {**container.labels, LEASE_LABEL: duration, LEASE_SCOPE_LABEL: scope}
     return replace(spec, task=replace(spec.task, container=replace(container, labels=labels)))

@@ -26,7 +26,7 @@ class LeaseSwarm(MemorySwarm):
             self.add_lease_node(f"n{number + 1}")
 
     def add_lease_node(self, name: str) -> None:
-        engine = EngineDescription(name="fake", plugins=(NodeCapability.LEASES, NodeCapability.OVERLAY))
+        engine = EngineDescription(name="fake", plugins=(NodeCapability.OVERLAY,))
         self.add_node(name, description=replace(a_node(name).description, engine=engine))
 
     def get_slot_task(self, slot: int) -> Task:

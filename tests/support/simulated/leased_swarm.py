@@ -7,13 +7,12 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.leases.keeper import TICK_S, LeaseCall, LeaseDecision, LeaseKeeper
-from swarmbus.kit.model.objects import EngineDescription, Task
+from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.leases import LeaseAction, LeaseReply, LeaseRequest
 from swarmbus.kit.state.state import ObjectChangeEvent
 from tests.support.inputs.stored_leases import with_lease
-from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
+from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 
 DURATION_S = 10.0
 
@@ -24,8 +23,7 @@ class LeasedSwarm(MemorySwarm):
         self.keeper_now = 0.0
         super().__init__(0, history=history)
         for name in ("n1", "n2", "n3"):
-            engine = EngineDescription(name="fake", plugins=(NodeCapability.LEASES,))
-            self.add_node(name, description=replace(a_node(name).description, engine=engine))
+            self.add_node(name)
         self.create_service(with_lease(a_service_spec(mode=Replicated(replicas=3)), f"{DURATION_S}s", "one"))
         self.advance_time(1)
         self.first, self.second, self.third = sorted(self.running(), key=lambda task: task.slot)

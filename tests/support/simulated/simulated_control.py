@@ -105,10 +105,6 @@ class _Leader:
     def get_image_copies(self) -> None:
         return None
 
-    def outdated_gateways(self) -> tuple[NodeId, ...]:
-        """There are no gateways."""
-        return ()
-
     async def wait_for_access_change(self, changed: object, within_s: float) -> None:
         """Return immediately, because there are no gateways."""
 

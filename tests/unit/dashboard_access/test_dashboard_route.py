@@ -14,12 +14,11 @@ from swarmbus.gateway.core.discovery import render_prometheus_targets
 from swarmbus.gateway.core.dns import Zone
 from swarmbus.gateway.core.http.virtual_hosts import VirtualHosts
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
-from swarmbus.kit.messages.routes import Backend, PortProblem, Route, WatchRoutes
+from swarmbus.kit.messages.routes import Backend, PortProblem, Route
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Secret
 from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, SecretSpec
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import build_update_op, create
 from tests.support.components.user_requests import build_spec
 from tests.unit.dispatcher.test_route_settings import Harness
@@ -27,17 +26,8 @@ from tests.unit.dispatcher.test_route_settings import Harness
 SPEC = build_dashboard_spec(SERVICE, Site("dash.example.org"), "cluster", ())
 
 
-def test_spec_has_field_that_earlier_managers_cannot_store() -> None:
-    assert [port.ingress.task_socket for port in SPEC.endpoint.ports] == [True]
-
-
-def test_route_has_only_sockets_on_upgraded_nodes_even_if_port_lost_its_options() -> None:
+def test_route_has_only_sockets_even_if_port_lost_its_options() -> None:
     harness = Harness(IngressConfig(), SPEC.task)
-    assert harness.route().backends == ()
-    node = harness.state.nodes[NodeId("n1")]
-    engine = replace(node.description.engine, plugins=(NodeCapability.TASK_SOCKET,))
-    harness.write(build_update_op(replace(node, description=replace(node.description, engine=engine))))
-    harness.builder.refresh(harness.state)
     route = harness.route()
     assert [(each.node_id, each.is_private) for each in route.backends] == [("n1", True)]
     (end,) = to_data_plane_route(route, "n1", 1).endpoints
@@ -52,14 +42,13 @@ def test_other_service_cannot_route_to_socket() -> None:
 def test_only_current_managers_get_certificate() -> None:
     harness = Harness(IngressConfig(tls_secret="key"), SPEC.task)
     harness.write(create(Secret(id="key", spec=SecretSpec(annotations=Annotations(name="key"), data=b"pem"))))
-    request = WatchRoutes(has_policies=True, reports_traffic=True)
     for manager in ("n1", "n2"):
         for node in list(harness.state.nodes.values()):
             role = Role.MANAGER if node.id == manager else Role.WORKER
             harness.write(build_update_op(replace(node, role=role)))
         for table in (harness.builder.refresh(harness.state), harness.builder.build_full_table()):
             shared = _SharedRoutes(table, 2)
-            holders = [x for x in ("n1", "n2") if shared.get_parts(x, request, None)[0].routes[0].certificate]
+            holders = [x for x in ("n1", "n2") if shared.get_parts(x, None)[0].routes[0].certificate]
             assert holders == [manager]
 
 

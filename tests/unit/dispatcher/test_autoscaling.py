@@ -304,11 +304,11 @@ def test_scale_in_ignores_node_that_does_not_serve_port() -> None:
     assert cluster.run(100, 5) == 1
 
 
-def test_scale_in_waits_for_older_gateway_but_scale_out_continues() -> None:
+def test_scale_in_waits_for_silent_gateway_but_scale_out_continues() -> None:
     cluster = a_busy_cluster()
-    cluster.autoscaler.gaps.outdated_gateways = cluster.silent_gateways = {"n2"}
+    cluster.silent_gateways = {"n2"}
     assert cluster.run(200, 5) == 4
-    assert "node n2 runs an older version" in cluster.get_notes()
+    assert "node n2 doesn't report traffic" in cluster.get_notes()
     cluster.in_flight, cluster.rate = 80, 100
     assert cluster.run(5) == 8
 
@@ -319,7 +319,7 @@ def test_scale_in_waits_for_agent_without_usage_reports() -> None:
     assert cluster.run(60, 5) == 4
     cluster.cores = 0
     assert cluster.run(200, 5) == 4
-    assert "node n2 doesn't report CPU and memory usage; it may need an upgrade" in cluster.get_notes()
+    assert "node n2 doesn't report CPU and memory usage" in cluster.get_notes()
 
 
 @pytest.mark.parametrize(

@@ -754,18 +754,6 @@ def test_lost_reports_do_not_count_toward_canary_step() -> None:
     assert swarm.canary.step == 1
 
 
-def test_older_gateway_does_not_block_canary_unless_no_gateway_reports() -> None:
-    swarm = start_release()
-    swarm.traffic.silent = {"n1", "n2", "n3"}
-    swarm.loop.gateways_without_reports = set(swarm.state.nodes)
-    swarm.run_traffic(100)
-    assert swarm.canary.step == 0
-    swarm.traffic.silent = {"n2"}
-    swarm.loop.gateways_without_reports = {NodeId("n2")}
-    swarm.run_traffic(12)
-    assert swarm.canary.step == 1
-
-
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_canary_task_that_fails_after_promotion_rolls_update_back(is_resumed: bool) -> None:
     swarm = CanarySwarm(replicas=2)

@@ -11,7 +11,7 @@ from swarmbus.dispatcher.core.metrics.canary_baseline import compute_baseline_er
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.series import STEP_S, build_totals
 from swarmbus.kit.messages.diagnosis import WhyReply
-from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.specs import ContainerSpec, Placement, TaskSpec
 from swarmbus.kit.model.states import FailureAction
 from swarmbus.kit.model.status.latency import BUCKETS
@@ -30,15 +30,13 @@ def list_issue_texts(swarm: CanarySwarm) -> list[str]:
     return [issue.text for issue in find_service_issues(context, swarm.service())]
 
 
-def test_why_compares_canary_with_stable_version_and_names_older_gateway() -> None:
+def test_why_compares_canary_with_stable_version() -> None:
     swarm = CanarySwarm()
-    swarm.loop.gateways_without_reports = {NodeId("n2")}
     swarm.release()
     swarm.run_traffic(20)
     reply = explain(swarm)
     assert [each.waits_for for each in reply.findings] == ["the update to complete: canary at 5% (step 1 of 3)"]
     assert all(part in reply.notes[0] for part in ("% errors, p50 ", " responses; stable "))
-    assert reply.notes[1] == "the canary gets no traffic through node n2: an older version runs there"
     assert not list_issue_texts(swarm)
 
 

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
-from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder, filter_table_for_node
+from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder
 from swarmbus.dispatcher.core.versions.specs import roll_back_service
 from swarmbus.gateway.core.discovery import render_prometheus_targets
 from swarmbus.gateway.core.dns import Zone
-from swarmbus.kit.messages.routes import Route, RouteTable
-from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
+from swarmbus.kit.messages.routes import Route
+from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.kit.model.objects import PortStatus, UpdateStatus
 from swarmbus.kit.model.specs import DriverConfig, EndpointSpec, NetworkAttachmentConfig
 from swarmbus.kit.model.states import TaskState, UpdateState
@@ -44,16 +44,6 @@ def test_route_marks_canary_tasks_and_has_their_share() -> None:
     route = build_route(swarm)
     assert (route.is_watched, route.canary_version, route.canary_percent) == (True, 2, 25.0)
     assert [each.task_id for each in route.backends if each.is_canary] == list_tasks_of(swarm, "v2")
-
-
-def test_older_gateway_selects_no_canary_tasks_but_relays_to_those_on_its_node() -> None:
-    swarm = start_release()
-    table = RouteTable(epoch=1, full=True, routes=(build_route(swarm),))
-    [canary] = (each for each in table.routes[0].backends if each.is_canary)
-    for node, relayed in ((canary.node_id, [canary.task_id]), (NodeId("other"), [])):
-        [route] = filter_table_for_node(table, node, reports_traffic=False).routes
-        assert sorted(each.task_id for each in route.backends if not each.draining) == list_tasks_of(swarm, "v1")
-        assert [each.task_id for each in route.backends if each.draining] == relayed
 
 
 def test_discovery_and_dns_omit_canary_tasks() -> None:

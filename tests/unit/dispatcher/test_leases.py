@@ -7,28 +7,28 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control import extensions, nodes, services
+from swarmbus.dispatcher.core.control import extensions, services
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore
 from swarmbus.dispatcher.core.leases.keeper import WRITES_BURST
 from swarmbus.dispatcher.core.leases.stored import LEASES, describe_lease, find_lease_holder
 from swarmbus.dispatcher.shell.leases import LeaseServer
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
+from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.backup import StoredObject
 from swarmbus.kit.messages.extensions import GET_RESOURCE
 from swarmbus.kit.messages.leases import GET_LEASE, TaskLeaseRequest
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import EngineDescription, Resource, Service, Task
+from swarmbus.kit.model.objects import Resource, Service, Task
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import Role, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.leases import RECORD_BYTES_MAX, LeaseAction
 from swarmbus.kit.state.tables import Table, encode_object
 from swarmbus.kit.state.transaction import Op, TxResult, build_remove_op, build_update_op
 from tests.support.components.user_requests import OPERATOR, SITE_OPERATOR, build_spec, build_state, send
 from tests.support.inputs.stored_leases import build_lease_objects, with_lease
 from tests.support.running import run_async
-from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
+from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.support.simulated.leased_swarm import DURATION_S, LeasedSwarm
 
 READ, ACQUIRE, RENEW, RELEASE, WRITE = LeaseAction
@@ -308,36 +308,6 @@ def test_users_see_lease_of_own_stacks_without_record() -> None:
 def test_operator_can_create_service_with_lease() -> None:
     request = control.CreateServiceRequest(spec=with_lease(build_spec("site_db")))
     assert send(SITE_OPERATOR, control.CREATE_SERVICE, request).service.name == "site_db"
-
-
-def test_lease_needs_support_of_task_node_and_all_managers() -> None:
-    swarm = MemorySwarm(1)
-    swarm.create_service(with_lease(a_service_spec()))
-    swarm.advance_time(1)
-    assert "support for leases on 1 node" in swarm.tasks()[0].status.error
-    description = replace(a_node("old").description, engine=EngineDescription(plugins=("Isolation/privileged",)))
-    swarm.add_node("old", role=Role.MANAGER, description=description)
-    swarm.scale("web", 2)
-    with pytest.raises(InvalidArgument, match="newer version on manager old"):
-        swarm.create_service(with_lease(a_service_spec("other")))
-
-
-def test_node_without_lease_support_is_not_promoted_while_lease_exists() -> None:
-    swarm = LeasedSwarm()
-    description = replace(a_node("old").description, engine=EngineDescription(plugins=("Isolation/privileged",)))
-    swarm.add_node("old", role=Role.WORKER, description=description)
-
-    def promote(name: str) -> None:
-        node = next(each for each in swarm.state.nodes.values() if each.id == name)
-        spec = replace(node.spec, desired_role=Role.MANAGER)
-        request = control.UpdateNodeRequest(node_id=node.id, version=node.meta.version, spec=spec)
-        assert nodes.update_node(swarm.state, request, None).ops
-
-    promote("n2")
-    with pytest.raises(FailedPrecondition, match="lease of web: upgrade the node first"):
-        promote("old")
-    swarm.remove_service("web")
-    promote("old")
 
 
 def test_forced_recovery_empties_record_and_locks_out_holder_until_expiry() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.brokers.logs import LogBroker
 from swarmbus.kit.errors import NotFound, PermissionDenied
@@ -11,10 +10,9 @@ from swarmbus.kit.messages.logs import LogLine, LogOptions, LogRequest, LogSelec
 from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import LogStream, NodeState, TaskState
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import Action, build_remove_op, build_update_op
+from swarmbus.kit.state.transaction import Action, build_remove_op
 from tests.support.simulated.convergence import MemorySwarm
 
 SUBSCRIPTION_ID = SubscriptionId("x")
@@ -234,14 +232,3 @@ def test_request_log_queries_every_node_and_follows_new_ones() -> None:
     requests = broker.subscribe(swarm_with(1).state, SUBSCRIPTION_ID, request)
     assert {each.task_ids for _, each in requests} == {(f"id-web@{node}",) for node in ALL}
     assert [each.task_ids for each in broker.on_node_connected(NodeId("n4"))] == [("id-web@n4",)]
-
-
-def test_request_log_reports_node_of_earlier_version() -> None:
-    swarm, broker = swarm_with(1), LogBroker()
-    for name in ALL:
-        node = swarm.state.nodes[name]
-        plugins = (NodeCapability.OVERLAY if name == "n2" else NodeCapability.REQUEST_LOG,)
-        description = replace(node.description, engine=replace(node.description.engine, plugins=plugins))
-        swarm.write(build_update_op(replace(node, description=description)))
-    broker.subscribe(swarm.state, SUBSCRIPTION_ID, replace(by_service(), options=LogOptions(requests=True)))
-    assert broker.pop_unavailable_nodes(swarm.state, SUBSCRIPTION_ID) == ("n2",)

@@ -79,7 +79,7 @@ def test_images_of_sleeping_service_and_of_stable_version_are_retained() -> None
     sleeping, stable = (f"127.0.0.1:5000/{name}:1@sha256:{'0' * 64}" for name in ("sleeping", "stable"))
     swarm = start_service(with_image(build_spec(), sleeping))
     set_replicas(swarm, 0)
-    assert NeededImageIndex(swarm.state).list_retained_images() == (sleeping,)
+    assert NeededImageIndex(swarm.state).get_list().current == (sleeping,)
     fixed = a_service_spec()
     service = replace(swarm.service(), spec=fixed, scale=None, previous_spec=with_image(fixed, stable))
     swarm.write(build_update_op(service))
@@ -104,4 +104,4 @@ def test_long_metric_commands_neither_overflow_heartbeat_reply_nor_displace_othe
 
 def test_overlong_image_name_is_not_listed_for_retention() -> None:
     swarm = start_service(with_image(build_spec(), f"127.0.0.1:5000/{'x' * 200_000}@sha256:{'0' * 64}"))
-    assert NeededImageIndex(swarm.state).list_retained_images() == ()
+    assert NeededImageIndex(swarm.state).get_list().current == ()

@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.deployments import check_deployment
-from swarmbus.dispatcher.core.control.port_policies import check_gateways_support
 from swarmbus.dispatcher.core.control.secrets_configs import (
     CONFIGS,
     SECRETS,
@@ -55,7 +54,6 @@ from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import decode_object
 from swarmbus.kit.state.transaction import Op, Transaction, create
-from swarmbus.raft.core.schema_compatibility import required_schema_names
 from swarmbus.spec.stack.file import parse_stack_files
 from tests.support.components.user_requests import send
 
@@ -216,7 +214,7 @@ def test_routes_are_updated_when_password_secret_error_page_or_auth_service_chan
 
 
 @pytest.mark.parametrize("options", ["allow=10.0.0.0/8", "basic-auth=users", "forward-auth=login:80", "maintenance"])
-def test_port_with_access_control_has_no_backends_on_older_gateways_or_external_proxies(options: str) -> None:
+def test_port_with_access_control_has_no_backends_on_external_proxies(options: str) -> None:
     route = Route(
         service_id=ServiceId("web"),
         service_name="web",
@@ -227,7 +225,6 @@ def test_port_with_access_control_has_no_backends_on_older_gateways_or_external_
     protected = replace(route, ingress=build_spec(options).endpoint.ports[0].ingress)
     for each, count in ((route, 1), (protected, 0)):
         table = RouteTable(epoch=1, full=True, routes=(each,))
-        assert len(filter_table_for_node(table, NodeId("n"), has_policies=False).routes[0].backends) == count
         assert filter_table_for_node(table, NodeId("n")).routes[0].backends
         assert json.dumps(json.loads(render_traefik_config([each]))).count("192.0.2.1") == count
         assert repr(Zone([each]).find(("web",))).count("192.0.2.1") == count
@@ -248,21 +245,7 @@ def test_post_deploy_http_check_honors_strip_prefix_and_skips_h2c_ports(options:
     assert list_checked_ports(addresses, service.spec, ReleasePlan(stack="s")) == [(addresses[0], path)]
 
 
-def test_access_control_is_rejected_while_any_node_serving_port_has_older_gateway() -> None:
-    state = build_state(Node(id=NodeId("old")))
-    with pytest.raises(FailedPrecondition, match="node old runs an older version"):
-        check_gateways_support(state, build_spec(allow="10.0.0.0/8"), {NodeId("old")})
-    check_gateways_support(state, build_spec("compress"), {NodeId("old")})
-    check_gateways_support(state, build_spec("allow=10.0.0.0/8,node=node.id!=old"), {NodeId("old")})
-
-
-def test_service_with_access_control_labels_requires_support_from_all_managers() -> None:
-    for spec, is_required in ((build_spec(allow="10.0.0.0/8"), True), (build_spec(host="example.org"), False)):
-        op = create_service(StoreState(), CreateServiceRequest(spec=spec), ServiceId("s"), 1.0).ops[0]
-        assert ("Service.has_policy_labels" in set(required_schema_names(op))) is is_required
-
-
-def test_update_from_older_client_cannot_remove_access_control_from_port() -> None:
+def test_update_cannot_remove_port_options_without_naming_them() -> None:
     state = build_state(build_service(build_spec("http,allow=10.0.0.0/8")))
     request = UpdateServiceRequest(service_id=ServiceId("shop_web"), version=state.version, spec=build_spec())
     with pytest.raises(FailedPrecondition, match="upgrade the client"):

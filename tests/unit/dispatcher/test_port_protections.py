@@ -21,13 +21,13 @@ from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.parsing import port as parse_port
+from swarmbus.kit.model.previous_release.spec_features import FEATURES
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, IngressConfig, SecretSpec, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import DataPlane, FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.validation.validate_port_policies import check_port_policies
 from swarmbus.kit.model.workloads.app_domains import with_domains
-from swarmbus.kit.model.workloads.spec_features import FEATURES
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.docker.to_docker import service_spec

@@ -9,12 +9,11 @@ from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, Ser
 from tests.support.simulated.convergence import MemorySwarm
 
 
-def test_runtime_tasks_avoid_nodes_of_earlier_releases_and_without_glibc() -> None:
+def test_runtime_tasks_avoid_nodes_without_glibc() -> None:
     swarm, drivers = MemorySwarm(0), {"process": DriverFacts()}
     host = HostFacts(hostname="n", architecture="x86_64", os="linux", nano_cpus=1, memory_bytes=1, glibc="2.36")
     description = describe_node(host, (), drivers)
     swarm.add_node("new", description=description)
-    swarm.add_node("old", description=replace(description, engine=replace(description.engine, plugins=())))
     swarm.add_node("musl", description=describe_node(replace(host, glibc=""), (), drivers))
     container = ContainerSpec(image=f"127.0.0.1:4250/swarmbus-runtimes/tools:1@sha256:{'0' * 64}", command=("true",))
     task = TaskSpec(driver="process", container=container)

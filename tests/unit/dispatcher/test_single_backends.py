@@ -15,6 +15,7 @@ from swarmbus.kit.messages.overlay import OverlayTable
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import PortStatus
+from swarmbus.kit.model.previous_release.spec_features import list_removed_features
 from swarmbus.kit.model.scaling_specs import CanaryStep
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -30,7 +31,6 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.leases import LEASE_HOLDER, ROUTE_TO_LABEL
-from swarmbus.kit.model.workloads.spec_features import list_removed_features
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.inputs.stored_leases import with_lease
@@ -178,7 +178,7 @@ def test_slot_ports_with_one_target_keep_their_allocated_numbers() -> None:
     assert after.ports[:2] == before.ports
 
 
-def test_older_client_cannot_drop_slot_of_port() -> None:
+def test_update_must_name_removed_slot_of_port() -> None:
     assert list_removed_features(a_service_spec(endpoint=PORTS), a_service_spec()) == ("slot-ports",)
 
 

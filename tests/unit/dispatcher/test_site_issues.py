@@ -30,8 +30,8 @@ from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_s
 from tests.support.simulated.diagnosis import why
 from tests.support.simulated.simulated_control import SwarmTime, client_of
 
-OLDER, ROOTLESS = (NodeCapability.OVERLAY.value,), (NodeCapability.SITES.value,)
-CAPABLE = (*OLDER, *ROOTLESS)
+ROOTLESS = ()
+CAPABLE = (NodeCapability.OVERLAY.value,)
 CLOSED = (*CAPABLE, *(f"HostFirewall/4/{each}/closed/1-65535/ufw allow" for each in ("tcp", "udp")))
 WEB = a_service_spec(replicas=3, endpoint=EndpointSpec(ports=(PortConfig(target_port=80, published_port=8080),)))
 
@@ -67,7 +67,6 @@ CUT_OFF, LACKS_PEER = (build_node("home", "a", unreachable=each) for each in (("
     ("nodes", "owner", "cause", "remedy"),
     [
         ([VPS, build_node("home", "a", ROOTLESS)], "home", "lacks root", "run the node as root"),
-        ([VPS, build_node("home", "a", OLDER)], "home", "older version", "run `swarmctl node upgrade`"),
         ([VPS, LACKS_PEER, build_node("peer", "", ROOTLESS)], "peer", "lacks root", "run the node as root"),
         ([build_node("vps", "", ROOTLESS), HOME], "vps", "no manager can relay", "run the node as root"),
         ([VPS, build_node("home", "a", has_address_conflict=True)], "home", "conflicts", "remove any network"),

@@ -178,7 +178,7 @@ def test_host_address_in_namespace_range_is_not_tunneled():
     assert not is_namespace_address("240.0.0.7:4240", "a1")
 
 
-def test_older_worker_keeps_direct_path_despite_site():
+def test_worker_without_overlay_support_keeps_direct_path_despite_site():
     cluster = Cluster()
     cluster.write(create(replace(build_node("w1", {SITE_LABEL: "w"}), description=a_node("w1").description)))
     endpoint = WatchOverlays(public_key=key_of("w1"), port=4245, tunnel="wireguard")

@@ -32,7 +32,6 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.states import TaskState, UpdateOrder
 from swarmbus.kit.model.syntax.scaling_syntax import parse_canary_steps
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import create
 from tests.support.simulated.canary_releases import CanarySwarm
 
@@ -91,11 +90,8 @@ def update(
     swarm.settle()
 
 
-def start_cluster(options: dict[str, str], as_labels: bool = False, upgraded: int = 3) -> CanarySwarm:
+def start_cluster(options: dict[str, str], as_labels: bool = False) -> CanarySwarm:
     swarm = CanarySwarm()
-    for node in list(swarm.state.nodes.values())[:upgraded]:
-        engine = replace(node.description.engine, plugins=(NodeCapability.TASK_OPTIONS,))
-        swarm.change_node(node.id, description=replace(node.description, engine=engine))
     update(swarm, "v1", options, as_labels=as_labels)
     return swarm
 
@@ -176,13 +172,6 @@ def test_old_tasks_keep_their_target_port_unless_it_was_protected(before: dict[s
     swarm = start_cluster(BASE | before)
     update(swarm, "v2", BASE, target=9000)
     assert set(get_options_by_image(swarm)) == images
-
-
-def test_task_option_cannot_differ_between_versions_while_node_is_outdated() -> None:
-    swarm = start_cluster(BASE, upgraded=2)
-    with pytest.raises(InvalidArgument, match="until node n3 is upgraded"):
-        update(swarm, "v2", BASE | {"h2c": "true"})
-    update(swarm, "v2", BASE | {"compress": "true"})
 
 
 @pytest.mark.parametrize(

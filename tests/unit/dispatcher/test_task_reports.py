@@ -130,16 +130,6 @@ def test_status_report_is_not_current_when_its_node_is_down() -> None:
     assert all(each.is_stale for each in swarm.list_reports())
 
 
-def test_node_of_earlier_release_is_issue_only_for_service_with_status_command() -> None:
-    swarm, plain = ReportingSwarm(), ReportingSwarm(command="")
-    for each in (swarm, plain):
-        each.send_heartbeat(each.first.node_id, ())
-    assert plain.list_issues() == ()
-    assert ["runs an earlier version" in each.text for each in swarm.list_issues()] == [True]
-    swarm.send(swarm.first, report=warn())
-    assert swarm.list_issues() == ()
-
-
 def test_leader_change_neither_resolves_nor_repeats_status_alert() -> None:
     swarm = ReportingSwarm()
     swarm.send(swarm.first, report=warn("lag"))

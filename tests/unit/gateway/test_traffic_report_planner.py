@@ -30,7 +30,7 @@ def test_gateway_without_traffic_or_watched_route_reports_nothing() -> None:
     assert not run_seconds(60, (), frozenset())
 
 
-def test_gateway_errors_of_workers_are_added_and_are_zero_for_earlier_release() -> None:
+def test_gateway_errors_of_workers_are_added_and_are_zero_for_retired_worker_of_0_5_0() -> None:
     failed = TrafficSample(2, 2, 0.0, [2, 2], gateway_errors=1)
     earlier = decode(b'["Traffic",{"web":[2,2,0.0,[2,2],0,0.0,[],[]]}]').services
     report = TrafficReportPlanner(0.0).plan_report([{"web": failed}, earlier, {"web": failed}], frozenset(), 10.0)

@@ -22,7 +22,6 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
 from swarmbus.kit.model.networking.ingress import get_effective_ports
-from swarmbus.kit.model.networking.port_policies import has_policy_labels
 from swarmbus.kit.model.objects import Service, UpdateStatus
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStatus, CanaryStep, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import NetworkAttachmentConfig, Replicated, ServiceSpec, UpdateConfig
@@ -179,10 +178,10 @@ def test_validation_rejects_repeated_target() -> None:
     assert problem.reason == "repeats a target"
 
 
-def test_labels_set_scaling_port_options_and_require_support_from_all_managers() -> None:
+def test_labels_set_scaling_port_options() -> None:
     spec = create("-p 80:80 -l swarmbus.ingress.80.no-wake=/a,/b -l swarmbus.ingress.80.canary-header=X-Canary")
     http = get_effective_ports(spec)[0].ingress.http
-    assert (http.no_wake, http.canary_header, has_policy_labels(spec)) == (("/a", "/b"), "X-Canary", True)
+    assert (http.no_wake, http.canary_header) == (("/a", "/b"), "X-Canary")
 
 
 @pytest.mark.parametrize("canary", ["[5%, '50%:manual']", "'5%, 50%:manual'"])

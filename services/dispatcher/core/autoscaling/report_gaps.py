@@ -37,8 +37,6 @@ class ReportGap(Struct, frozen=True, kw_only=True):
 class ReportGapFinder:
     def __init__(self, tracker: LoadTracker) -> None:
         self._tracker = tracker
-        self.outdated_gateways: Collection[NodeId] = ()
-        """The nodes whose gateways don't report load. The owner of this collection updates it in place."""
         self.timeout_s = compute_report_timeout_s(QUIET_INTERVAL_S)
         """The time after which any node's report is overdue, even if the node is idle."""
         self._nodes: dict[NodeId, Node] = {}
@@ -77,7 +75,6 @@ class ReportGapFinder:
         oldest = now - INTERVAL_MAX_S - STABLE_S
         self._lost = {node.id: (node, min(at, now)) for node, at in self._lost.values() if at >= oldest}
         self._gateways = self._tracker.expire_traffic(self._nodes, now)
-        self._gateways.update((node, -inf) for node in self.outdated_gateways if node in self._nodes)
         self._agents = self._tracker.expire_usage(self._nodes, self.timeout_s, now)
         self._gateway_gaps = {}
         for node in self._gateways:
@@ -121,10 +118,7 @@ class ReportGapFinder:
         for task in view.tasks_of_service(service_id).values():
             node = task.node_id
             if node in self._agents and task.status.state is TaskState.RUNNING and is_task_active(task):
-                gap = self._describe_gap(node, self._agents[node], "CPU and memory usage")
-                if gap.restarts_delay and self._agents[node] == -inf:
-                    return ReportGap(cause=f"{gap.cause}; it may need an upgrade", restarts_delay=True)
-                return gap
+                return self._describe_gap(node, self._agents[node], "CPU and memory usage")
         return None
 
     def _find_port_gap(self, constraints: tuple[str, ...]) -> ReportGap | None:
@@ -134,10 +128,6 @@ class ReportGapFinder:
             for node, reported_at in self._gateways.items()
             if node in self._nodes and satisfies_all_constraints(self._nodes[node], parsed)
         ]
-        for _, node in serving:
-            if node in self.outdated_gateways:
-                cause = f"node {self._get_name(node)} runs an older version that doesn't report traffic; upgrade it"
-                return ReportGap(cause=cause, restarts_delay=True)
         gaps = (self._describe_gap(node, reported_at, "traffic") for reported_at, node in sorted(serving))
         return max(gaps, key=lambda gap: gap.restarts_delay, default=None)
 

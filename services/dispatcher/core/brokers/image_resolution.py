@@ -18,21 +18,18 @@ from swarmbus.kit.state.view import StoreView
 ENGINE = "docker"
 
 
-def choose_resolver_node(view: StoreView, capable_nodes: Collection[NodeId]) -> NodeId:
+def choose_resolver_node(view: StoreView, connected: Collection[NodeId]) -> NodeId:
     """Return the node whose container engine queries the registry.
 
     The choice is deterministic, so that deployments get consistent results. Only managers are candidates, because the
     request includes a user's registry credentials and the result determines what runs on every node. Workers aren't
     trusted with either. Raises FailedPrecondition if no manager has an engine.
     """
-    if not (engines := list_resolver_nodes(view, capable_nodes)):
+    nodes = map(view.nodes.get, connected)
+    engines = [each.id for each in nodes if each and each.role is Role.MANAGER and ENGINE in each.description.drivers]
+    if not engines:
         raise FailedPrecondition("no manager has a Docker engine that can query the registry")
     return min(engines)
-
-
-def list_resolver_nodes(view: StoreView, capable_nodes: Collection[NodeId]) -> list[NodeId]:
-    nodes = (view.nodes.get(each) for each in capable_nodes)
-    return [each.id for each in nodes if each and each.role is Role.MANAGER and ENGINE in each.description.drivers]
 
 
 def parse_resolved_image(reply: ImageResult) -> RegistryImage:
@@ -49,10 +46,9 @@ def parse_resolved_image(reply: ImageResult) -> RegistryImage:
     return reply.found
 
 
-def parse_login_check(view: StoreView, registry: str, reply: ImageResult, outdated: Collection[NodeId]) -> LoginCheck:
+def parse_login_check(registry: str, reply: ImageResult) -> LoginCheck:
     """Return the result of a login check. Raises FailedPrecondition if the registry rejected the login."""
     if reply.is_login_rejected:
         message = f"{registry} rejected the login, so it is not stored: {reply.error}"
         raise FailedPrecondition(message, Details(reason=ErrorReason.LOGIN_REJECTED))
-    nodes = (each for each in map(view.nodes.get, outdated) if each and ENGINE in each.description.drivers)
-    return LoginCheck(problem=reply.error, outdated_nodes=tuple(sorted(each.name for each in nodes)))
+    return LoginCheck(problem=reply.error)

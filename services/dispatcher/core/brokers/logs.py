@@ -30,8 +30,6 @@ from swarmbus.kit.messages.logs import (
 from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState, TaskState
-from swarmbus.kit.model.typed_data.node_reports import has_capability
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.view import StoreView, get_node_name
 
@@ -281,11 +279,7 @@ def _is_node_unavailable(node: Node | None, request: SubscribeLogs) -> bool:
     With ``follow``, the subscription keeps waiting for a node that is only restarting.
     """
     unavailable = {NodeState.DOWN} if request.options.follow else _UNAVAILABLE_STATES
-    if node is None or node.status.state in unavailable:
-        return True
-    # An earlier version would respond with no requests, and no error.
-    is_older = bool(node.description.engine.plugins) and not has_capability(node, NodeCapability.REQUEST_LOG)
-    return request.options.requests and is_older
+    return node is None or node.status.state in unavailable
 
 
 def _validate_log_selector(view: StoreView, request: SubscribeLogs) -> None:

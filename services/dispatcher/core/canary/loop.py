@@ -12,7 +12,7 @@ The loop's work queue is keyed by service ID.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import floor
 
 from msgspec.structs import replace
@@ -83,8 +83,6 @@ class CanaryLoop:
 
     def __init__(self, new_id: NewId) -> None:
         self._new_id = new_id
-        self.gateways_without_reports: Collection[NodeId] = frozenset()
-        """The nodes whose gateways are too old to split traffic. They send all of it to the stable version."""
         self.get_baseline_error_ratio: Callable[[ServiceId, float], float | None] = lambda service, before: None
         """Returns a service's error ratio before the given time, if known."""
         self._releases: dict[ServiceId, CanaryObservation | None] = {}
@@ -173,17 +171,15 @@ class CanaryLoop:
         canary, observation = get_canary_status(service), self._releases.get(service.id)
         return observation if canary and observation and observation.version == canary.version else None
 
-    def list_gateways(self, view: PlannerView, service: Service) -> tuple[list[NodeId], list[NodeId]]:
-        """Return the nodes that serve a service's analyzed ports: those that report traffic, and those too old to."""
+    def list_gateways(self, view: PlannerView, service: Service) -> list[NodeId]:
+        """Return the nodes that serve a service's analyzed ports."""
         ports = {port.ingress.nodes for port in transitions.list_analyzed_ports(service.spec)}
         rules = [parse_constraints(each) for each in ports]
-        serving = [
+        return [
             node.id
             for node in view.nodes.values()
             if is_node_up(node) and any(satisfies_all_constraints(node, each) for each in rules)
         ]
-        outdated = self.gateways_without_reports
-        return [node for node in serving if node not in outdated], [node for node in serving if node in outdated]
 
     # -- planning
 
@@ -279,7 +275,7 @@ class CanaryLoop:
         assert canary is not None
         observed_s = observation.get_elapsed_s(now)
         if observed_s >= step.duration_s and transitions.list_analyzed_ports(service.spec):
-            observed_s = observation.get_observed_s(self.list_gateways(view, service)[0], now)
+            observed_s = observation.get_observed_s(self.list_gateways(view, service), now)
         is_overdue = observed_s >= step.duration_s * (1 + EXTRA_STEPS_MAX)
         if (check := analysis.find_doubt()) is not None:
             if not (min(observed_s, now - observation.clear_at) >= MANUAL_DOUBT_S if step.is_manual else is_overdue):
@@ -303,7 +299,7 @@ class CanaryLoop:
     def _describe_missing_reports(
         self, view: PlannerView, service: Service, observation: CanaryObservation, now: float
     ) -> str:
-        lagging = observation.list_lagging_gateways(self.list_gateways(view, service)[0], UNREPORTED_S / 2, now)
+        lagging = observation.list_lagging_gateways(self.list_gateways(view, service), UNREPORTED_S / 2, now)
         if not lagging:
             return "no gateway can send it traffic"
         names = sorted(view.nodes[node].name or node for node in lagging)

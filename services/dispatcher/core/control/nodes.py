@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.object_lookup import find_node, format_name_list
 from swarmbus.dispatcher.core.base.results import ENVELOPE_BYTES, RequestResult, check_version
 from swarmbus.dispatcher.core.control.drain_quorum import describe_quorum_losses
-from swarmbus.dispatcher.core.leases.stored import lacks_lease_support
 from swarmbus.dispatcher.core.local_volumes.bind_directories import iter_node_directories
 from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node, list_users_after_return
@@ -27,7 +26,6 @@ from swarmbus.kit.model.states import Availability, NodeState, Reachability, Rol
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
 from swarmbus.kit.model.validation.validate import validate_node_spec
 from swarmbus.kit.model.workloads.constraints import has_returned, is_on_standby
-from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Op, build_remove_op, build_update_op
 from swarmbus.kit.state.view import StoreView
 
@@ -58,8 +56,6 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
     _check_site(node, request.spec)
     if node.backed_up_at is not None and request.spec.desired_role is Role.MANAGER:
         raise FailedPrecondition(f"cannot promote node {node.name or node.id}: first join its host to this cluster")
-    if node.spec.desired_role is Role.WORKER and request.spec.desired_role is Role.MANAGER:
-        _check_lease_support(view, node)
     if node.spec.desired_role is Role.MANAGER and request.spec.desired_role is Role.WORKER:
         check_demotion(node, raft, _count_managers(view))
     is_being_drained = (
@@ -89,15 +85,6 @@ def _check_site(node: Node, spec: NodeSpec) -> None:
             raise FailedPrecondition(
                 f"cannot give node {name} a site: a manager can't be behind NAT, so demote it first"
             )
-
-
-def _check_lease_support(view: StoreView, node: Node) -> None:
-    """Reject a manager that, as the leader, would serve no lease and send a holder's clients to every task."""
-    if lacks_lease_support(node) and (names := {x.name for x in view.services.values() if has_lease(x.spec.task)}):
-        raise FailedPrecondition(
-            f"cannot promote node {node.name or node.id}, because its version doesn't support the lease of "
-            f"{format_name_list(names)}: upgrade the node first"
-        )
 
 
 def _count_managers(view: StoreView) -> int:

@@ -1,16 +1,15 @@
-"""Checks the port options that name secrets and configs, and those that older releases would drop or ignore."""
+"""Checks the port options that name secrets and configs, and those that depend on other ports or on old tasks."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from itertools import product
 
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.routing.route_policies import find_current_version, find_version_port, find_version_spec
 from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem
-from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.networking.ingress import effective_port, get_effective_ports
+from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.port_coverage import find_uncovered_ports
 from swarmbus.kit.model.networking.port_policies import (
     HTPASSWD_HINT,
@@ -20,15 +19,10 @@ from swarmbus.kit.model.networking.port_policies import (
     get_error_page_config_names,
     get_task_options,
     iter_http_configs,
-    list_required_options,
 )
-from swarmbus.kit.model.objects import Config, Node, Secret, Service
+from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
-from swarmbus.kit.model.states import NodeState, PublishMode
-from swarmbus.kit.model.typed_data.node_reports import has_capability
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
-from swarmbus.kit.model.validation.list_limits import list_limit_problems
-from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
+from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.view import StoreView
 
@@ -86,26 +80,6 @@ def _describe_invalid_data(obj: Secret | Config, data: bytes) -> str:
     )
 
 
-def check_gateways_support(view: StoreView, spec: ServiceSpec | None, outdated: Collection[NodeId]) -> None:
-    """Reject a new option if a node that serves the port would have to reject all clients because it is too old.
-
-    ``spec`` must already be valid.
-    """
-    if spec is None or not outdated or list_limit_problems(spec, spec):
-        return
-    nodes = [node for node_id in sorted(outdated) if (node := view.nodes.get(node_id)) is not None]
-    old = view.find_service_by_name(spec.annotations.name)
-    known = set() if old is None else {option for option, _ in _iter_required_options(old.spec)}
-    for option, constraints in _iter_required_options(spec):
-        serving = (node for node in nodes if satisfies_all_constraints(node, parse_constraints(constraints)))
-        node = next((each for each in serving if each.status.state is not NodeState.DOWN), None)
-        if option not in known and node is not None:
-            raise FailedPrecondition(
-                f"cannot use {option} in service {spec.annotations.name}: node {node.name or node.id} runs an older "
-                "version that does not support it: upgrade the node, or exclude it with the port option node"
-            )
-
-
 def check_ports_reach_old_tasks(view: StoreView, old: Service, new: Service) -> None:
     """Reject an update if gateways can't give both the old and the new tasks the traffic that they expect."""
     ports = _list_ingress_ports(new.spec)
@@ -125,8 +99,6 @@ def check_ports_reach_old_tasks(view: StoreView, old: Service, new: Service) -> 
             hint = f"wait for that update to finish, or run `swarmctl service rollback {old.name}` first"
         elif is_changed and is_switched and (get_canary_status(new) or not is_plain):
             reason = "cannot switch between TCP, TLS termination, and HTTP for only the new tasks"
-        elif is_changed and before != after and (outdated := _find_node_without_task_options(view)):
-            reason = f"cannot have different options for the new tasks until node {outdated.name} is upgraded"
         else:
             continue
         raise InvalidArgument.at("endpoint.ports", reason, value=str(port.target_port), hint=hint)
@@ -134,15 +106,3 @@ def check_ports_reach_old_tasks(view: StoreView, old: Service, new: Service) -> 
 
 def _list_ingress_ports(spec: ServiceSpec) -> list[PortConfig]:
     return [port for port in get_effective_ports(spec) if port.publish_mode is PublishMode.INGRESS]
-
-
-def _find_node_without_task_options(view: StoreView) -> Node | None:
-    nodes = (each for each in view.nodes.values() if each.status.state is not NodeState.DOWN)
-    return next((each for each in nodes if not has_capability(each, NodeCapability.TASK_OPTIONS)), None)
-
-
-def _iter_required_options(spec: ServiceSpec) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield each option that older gateways can't ignore, with the constraints that select its port's nodes."""
-    for port in spec.endpoint.ports:
-        ingress = effective_port(port, spec.annotations.labels).ingress
-        yield from ((option, ingress.nodes) for option in list_required_options(ingress))

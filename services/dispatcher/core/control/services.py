@@ -24,7 +24,6 @@ from swarmbus.dispatcher.core.control.port_policies import (
     find_missing_policy_objects,
 )
 from swarmbus.dispatcher.core.control.secrets_configs import use_latest_secrets_and_configs, use_latest_versions
-from swarmbus.dispatcher.core.leases.stored import find_managers_without_leases
 from swarmbus.dispatcher.core.local_volumes.splits import check_volumes_not_split
 from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
@@ -66,7 +65,6 @@ from swarmbus.kit.messages.control import (
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
-from swarmbus.kit.model.networking.port_policies import has_policy_labels
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.port_protections import (
@@ -75,6 +73,7 @@ from swarmbus.kit.model.port_protections import (
     describe_kept_protections,
     list_removed_protections,
 )
+from swarmbus.kit.model.previous_release.spec_features import FEATURES, PORT_POLICIES, list_removed_features
 from swarmbus.kit.model.retained_objects import build_retained_error, check_label_change, is_retained
 from swarmbus.kit.model.rollback_data import RESTORE_FLAG, describe_data_change
 from swarmbus.kit.model.security.certificates import find_certificate_problem
@@ -91,7 +90,6 @@ from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
-from swarmbus.kit.model.workloads.spec_features import FEATURES, PORT_POLICIES, list_removed_features
 from swarmbus.kit.model.workloads.system_tasks import is_temporary_service, redeclare_system_task
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
@@ -120,7 +118,7 @@ def create_service(
         raise Conflict(f"a secret or config of service {spec.annotations.name} was rotated: review it, and try again")
     _check_backups_not_paused(view, spec)
     job_status = JobStatus(last_execution=now) if is_job(spec) else None
-    service = Service(id=service_id, spec=spec, job_status=job_status, has_policy_labels=has_policy_labels(spec))
+    service = Service(id=service_id, spec=spec, job_status=job_status)
     check_one_writer(view, service)
     check_volumes_not_split(view, service)
     return RequestResult(ops=(create(service), create(build_spec_version(service))), obj=service)
@@ -159,7 +157,6 @@ def update_service(
         check_ports_reach_old_tasks(view, service, fresh)
         check_volumes_not_split(view, fresh)
     check_one_writer(view, fresh)
-    fresh = replace(fresh, has_policy_labels=has_policy_labels(fresh.spec) or has_policy_labels(fresh.previous_spec))
     ops: tuple[Op, ...] = (build_update_op(fresh, base=service.meta.version),)
     ops += tuple(map(create, list_unstored_templates(view, fresh)))
     ops += tuple(map(build_update_op, stop_abandoned_canary_tasks(view, service, fresh)))
@@ -228,7 +225,7 @@ def _check_client_knows_features(service: Service, spec: ServiceSpec, request: U
         if feature not in known:
             raise FailedPrecondition(
                 f"cannot update service {service.name}: this client is too old for {FEATURES[feature][0]}, "
-                "and would remove them: upgrade the client"
+                "and would remove them: upgrade the client to the cluster's version"
             )
 
 
@@ -244,7 +241,7 @@ def _check_backups_not_paused(view: StoreView, spec: ServiceSpec) -> None:
 
 def _check_retained_label(old: ServiceSpec, new: ServiceSpec) -> None:
     check_label_change("service", old.annotations, new.annotations)
-    # `docker stack deploy` and older clients replace a service's whole spec with their file's, including its labels.
+    # `docker stack deploy` replaces a service's whole spec with its file's, including the labels.
     if is_retained(old.annotations) and not is_retained(new.annotations) and not is_same_work(old, new):
         raise build_retained_error("replace", "service", old.annotations)
 
@@ -431,7 +428,6 @@ def _validate_spec(
             *acme_setup_problems(view, spec, existing),
             *too_many_orders(view, spec, existing),
             *manager_port_conflicts(spec, before, raft),
-            *find_managers_without_leases(view, spec, before),
         )
     )
 

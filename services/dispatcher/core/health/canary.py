@@ -34,13 +34,9 @@ def find_canary_stall(view: PlannerView, service: Service, loop: CanaryLoop | No
     observation, step = None if loop is None else loop.get_observation(service), get_canary_step(service)
     if loop is None or observation is None or step is None or not list_analyzed_ports(service.spec):
         return
-    reporting, outdated = loop.list_gateways(view, service)
+    reporting = loop.list_gateways(view, service)
     if not reporting:
-        remedy = (
-            suggest(f"upgrade {_format_nodes(view, outdated)}")
-            if outdated
-            else suggest("add a node that serves its ports")
-        )
+        remedy = suggest("add a node that serves its ports")
         waits_for = "a gateway that can send traffic to the canary"
     elif not step.is_manual and (lagging := observation.list_lagging_gateways(reporting, REPORTS_MISSING_S, now)):
         remedy = suggest("run ", host_command("supervisor doctor"), " there")
@@ -79,8 +75,6 @@ def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None,
             not limits and analysis.canary.total < RESPONSES_MIN and canary.step + 1 == len(service.spec.update.canary)
         ):
             yield f"the step is extended until the canary has had {RESPONSES_MIN} responses"
-    if outdated := loop.list_gateways(view, service)[1]:
-        yield f"the canary gets no traffic through {_format_nodes(view, outdated)}: an older version runs there"
 
 
 def _format_nodes(view: PlannerView, nodes: Iterable[NodeId]) -> str:

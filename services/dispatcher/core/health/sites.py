@@ -24,8 +24,7 @@ from swarmbus.kit.model.states import NodeState, Protocol, Role
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_name
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, get_remedy, host_command, suggest, swarmctl
-from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL, TUNNEL, has_capability
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL, TUNNEL
 
 START_S: Final = 20.0
 """The time that a node has to start its tunnel."""
@@ -83,8 +82,6 @@ def _find_faults(context: IssueContext) -> Iterator[_Fault]:
 def _explain_missing_tunnel(context: IssueContext, node: Node, workers: Sequence[Node]) -> tuple[str, Remedy]:
     """Return the reason that a node has no usable tunnel, which is empty if it has one, and the remedy."""
     report = TUNNEL.read(node)
-    if not has_capability(node, NodeCapability.SITES):
-        return "it runs an older version", suggest("run ", swarmctl("node upgrade"))
     if not supports_sites(node):
         return "it lacks root, WireGuard, or nftables", suggest("run the node as root, and ", _suggest_doctor(node))
     if report.has_address_conflict:

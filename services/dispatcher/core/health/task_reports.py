@@ -18,11 +18,10 @@ import msgspec
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.remedies import format_logs_command, suggest_memory_fix
-from swarmbus.dispatcher.core.metrics.task_reports import FAILING, STALE, ReceivedResult, has_status_command
+from swarmbus.dispatcher.core.metrics.task_reports import FAILING, STALE, ReceivedResult
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
@@ -30,7 +29,7 @@ from swarmbus.kit.model.syntax.time_format import format_age
 from swarmbus.kit.model.workloads import written_files as files
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, parse_record_revision
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.kit.model.workloads.task_reports import WARNINGS_MAX, get_status_command
+from swarmbus.kit.model.workloads.task_reports import WARNINGS_MAX
 
 
 def find_status_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
@@ -55,7 +54,7 @@ def find_status_issues(context: IssueContext, service: Service) -> Iterator[Issu
                 )
     yield from warnings.values()
     problems = (_describe_missing_report(context, service, task, received) for task, received in results)
-    if (problem := next(filter(None, problems), None) or _find_outdated_node(context, service)) is not None:
+    if (problem := next(filter(None, problems), None)) is not None:
         yield problem
 
 
@@ -124,23 +123,6 @@ def _describe_missing_report(
         text = f"service {service.name} hasn't updated its status report for {age}"
         remedy = _format_logs_remedy(service)
         return build_service_issue("service", service, WARN, text, "status", since=received.since[STALE], remedy=remedy)
-    return None
-
-
-def _find_outdated_node(context: IssueContext, service: Service) -> Issue | None:
-    """Report a task whose node ignores status commands, because the lack of warnings would look like health."""
-    assert context.task_reports is not None, "only the leader has the reports"
-    outdated, state = context.task_reports.outdated_nodes, context.state
-    if not outdated or not get_status_command(service.spec.task):
-        return None
-    for task in state.tasks_of_service(service.id).values():
-        if task.node_id not in outdated or task.status.state is not TaskState.RUNNING:
-            continue
-        if (node := state.nodes.get(task.node_id)) is not None and has_status_command(state, task):
-            name = node.name or node.id
-            text = f"service {service.name} has no status report, because node {name} runs an earlier version"
-            since, remedy = task.status.applied_at, suggest(f"upgrade node {name}")
-            return build_service_issue("service", service, WARN, text, "status", since=since, remedy=remedy)
     return None
 
 

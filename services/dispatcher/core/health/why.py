@@ -1,6 +1,6 @@
 """Implements ``swarmctl why NAME``: one object's part of the list of issues, and the findings that give the details.
 
-Invariant: a reply with issues has findings too, because clients of earlier releases read only the findings.
+Invariant: a reply with issues has findings too, because a client that waits for a service reads them.
 """
 
 from __future__ import annotations

@@ -7,23 +7,18 @@ update fail.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.records import RecordKind
-from swarmbus.kit.errors import Problem
 from swarmbus.kit.messages.leases import ServiceLease
 from swarmbus.kit.model.extensions import LEASES_KIND
 from swarmbus.kit.model.ids import ServiceId, TaskId
-from swarmbus.kit.model.objects import Node, Object, Service, Task
-from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import Role, TaskState
-from swarmbus.kit.model.typed_data.node_reports import has_capability
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.objects import Object, Service, Task
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.leases import LEASE_LABEL, get_lease_duration_s, get_lease_scope, has_lease
+from swarmbus.kit.model.workloads.leases import get_lease_duration_s, get_lease_scope
 from swarmbus.kit.state.view import StoreView
 
 
@@ -129,21 +124,3 @@ def describe_lease(view: StoreView, service: Service) -> ServiceLease:
         last_holder_slot=lease.holder_slot,
         lease_number=lease.lease_number,
     )
-
-
-def lacks_lease_support(node: Node) -> bool:
-    """Return whether a node is known to run a release without leases."""
-    return bool(node.description.engine.plugins) and not has_capability(node, NodeCapability.LEASES)
-
-
-def find_managers_without_leases(view: StoreView, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[Problem]:
-    """Reject a new lease while a manager runs an earlier release, because no task could renew it under that leader."""
-    if not has_lease(spec.task) or (before is not None and has_lease(before.task)):
-        return
-    for node in view.nodes.values():
-        is_manager = Role.MANAGER in {node.role, node.spec.desired_role}
-        if is_manager and node.backed_up_at is None and lacks_lease_support(node):
-            reason = f"needs a newer version on manager {node.name or node.id}"
-            yield Problem(
-                path=f"task.container.labels[{LEASE_LABEL}]", reason=reason, hint="upgrade all managers first"
-            )

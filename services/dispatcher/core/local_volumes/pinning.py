@@ -364,10 +364,7 @@ class VolumePinningLoop:
         return [each for each in found if each is not None]
 
     def is_report_expected(self, view: PlannerView, now: float) -> bool:
-        """Return whether a newly ready node may still report its volumes.
-
-        Nodes that run older releases never report.
-        """
+        """Return whether a newly ready node may still report its volumes."""
         nodes = (view.nodes.get(node_id) for node_id in self._unreported)
         return any(node is not None and now < node.status.since + VOLUME_REPORT_S for node in nodes)
 

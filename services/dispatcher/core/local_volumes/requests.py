@@ -160,7 +160,7 @@ def pin_volume(view: StoreView, request: KeepVolumeRequest) -> tuple[RequestResu
 def _must_record_choice(view: StoreView, volume: LocalVolume, old: LocalVolume | None) -> bool:
     """Return whether a pin confirms a copy despite a late one, or requests an empty replacement.
 
-    Other pins omit ``is_chosen``, because a manager of an earlier release can't store that field.
+    Other pins omit ``is_chosen``, so that they can become outdated (``outdated_pins.py``).
     """
     key = get_volume_key(volume.held)
     if volume.held.made_at:

@@ -104,7 +104,7 @@ class ReportIntake:
     def record_heartbeat(self, node: NodeId, heartbeat: Heartbeat, now: float) -> None:
         """Process a heartbeat's measurements and status reports. Invalid ones are ignored, so the node stays up."""
         self._planning.enqueue_keys(self._canaries, self._canaries.record_contact(node, now))
-        self.task_reports.record_results(node, heartbeat.status_results, now)
+        self.task_reports.record_results(node, heartbeat.status_results or (), now)
         if heartbeat.memory_kills is not None:
             self.task_reports.record_memory_kills(node, heartbeat.memory_kills, now)
         if heartbeat.unsaved_databases is not None:

@@ -62,8 +62,6 @@ class TaskReports:
     def __init__(self, state: StoreState) -> None:
         self._state = state
         self._results: dict[ServiceId, dict[TaskId, ReceivedResult]] = {}
-        self.outdated_nodes: set[NodeId] = set()
-        """The nodes whose release doesn't run status commands."""
         self.databases = UnsavedDatabaseReports(state)
         self._memory_kills: dict[NodeId, dict[TaskId, ReceivedKills]] = {}
 
@@ -76,17 +74,13 @@ class TaskReports:
                 self._memory_kills.setdefault(node, {})[each.task_id] = ReceivedKills(each.count, since, now)
 
     def list_memory_kills(self, service_id: ServiceId, now: float) -> Iterator[ReceivedKills]:
-        """Yield the results of running tasks. They expire, because a node that is downgraded never withdraws them."""
+        """Yield the results of running tasks. They expire, because a disconnected node can't withdraw them."""
         for task in self._state.tasks_of_service(service_id).values() if self._memory_kills else ():
             kills = self._memory_kills.get(task.node_id or NodeId(""), {}).get(task.id)
             if kills is not None and _is_serving(task) and now - kills.received_at <= OUT_OF_MEMORY_S:
                 yield kills
 
-    def record_results(self, node: NodeId, results: Sequence[StatusResult] | None, now: float) -> None:
-        if results is None:
-            self.outdated_nodes.add(node)
-            return
-        self.outdated_nodes.discard(node)
+    def record_results(self, node: NodeId, results: Sequence[StatusResult], now: float) -> None:
         for result in results[:HEARTBEAT_RESULTS_MAX]:
             task = self._state.tasks.get(result.task_id)
             if task is not None and task.node_id == node and has_status_command(self._state, task):
@@ -102,7 +96,6 @@ class TaskReports:
                 if not by_task:
                     del self._results[obj.service_id]
         elif event.new is None:
-            self.outdated_nodes.discard(NodeId(obj.id))
             self._memory_kills.pop(NodeId(obj.id), None)
             self.databases.record(NodeId(obj.id), ())
 

@@ -49,8 +49,7 @@ _LOOPBACK: Final = re.compile(r"(.*\.)?localhost\.?|127\.[0-9.]*|0\.0\.0\.0|\[.*
 def authorize_store_command(user: User, act: Act) -> RunCommand:
     """Return the command to run in the stack image store. Raises PermissionDenied or InvalidArgument."""
     assert isinstance(act, RunCommand), "the caller has checked is_store_command"
-    # A gateway of an earlier release has already added the last argument.
-    match [each for each in act.argv[len(STORE_COMMAND) :] if not each.startswith("--shared-with=")]:
+    match act.argv[len(STORE_COMMAND) :]:
         case (StoreOperation.TAKE, stack):
             arguments: tuple[str, ...] = (StoreOperation.TAKE.value, stack)
         case (StoreOperation.HELD | StoreOperation.FETCH | StoreOperation.MANIFEST as operation, stack, digest) if (

@@ -434,7 +434,7 @@ def _is_overlay_encrypted(cluster: object) -> bool:
 
 
 def _has_kernel_path(view: StoreView, endpoint: WatchOverlays) -> bool:
-    uses_vxlan = bool(endpoint.tunnel and endpoint.plain_port) and _is_gateway_network_unencrypted(view)
+    uses_vxlan = bool(endpoint.plain_port) and _is_gateway_network_unencrypted(view)
     return uses_vxlan or endpoint.tunnel == KERNEL_TUNNEL
 
 

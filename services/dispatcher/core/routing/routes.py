@@ -56,14 +56,11 @@ from swarmbus.kit.model.networking.port_policies import (
     get_task_options,
     is_restricted,
     list_access_controls,
-    list_required_options,
 )
 from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, TASK_PORTS, is_listed_for_discovery
 from swarmbus.kit.model.networking.sites import is_reached_by_tunnel
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
-from swarmbus.kit.model.typed_data.node_reports import has_capability
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.leases import is_routed_to_holder
@@ -272,18 +269,6 @@ class RouteTableBuilder:
             for port_key in port_keys[:1]
         )
 
-    def get_outdated_gateway_problems(self, node: NodeId) -> tuple[PortProblem, ...]:
-        """Return a problem for each port that a node can't serve because its gateway is too old."""
-        return tuple(
-            PortProblem(
-                port=route.port_key,
-                service_id=route.service_id,
-                cause=f"the node's version does not support {options[0]}, so it rejects all clients: upgrade the node",
-            )
-            for route in self._routes.values()
-            if (route.nodes is None or node in route.nodes) and (options := list_required_options(route.ingress))
-        )
-
     def build_full_table(self) -> RouteTable:
         return RouteTable(
             epoch=self.epoch,
@@ -462,8 +447,6 @@ class RouteTableBuilder:
             reported = ports.get((target, port.protocol, name)) or ports.get((target, port.protocol, ""))
             if node is None or reported is None:
                 continue
-            if port.ingress.task_socket and not _supports_task_socket(node):
-                continue
             is_tunneled = is_reached_by_tunnel(node)
             is_on_loopback = reported.address in LOOPBACK
             needs_gateway = is_port_restricted or is_tunneled or is_on_loopback or _is_on_own_network(task, reported)
@@ -553,41 +536,24 @@ def _revoked_node_ids(revoked: tuple[objects.RevokedCertificate, ...]) -> tuple[
     return tuple(each.node_id for each in revoked)
 
 
-def filter_table_for_node(
-    table: RouteTable, node: NodeId, *, has_policies: bool = True, reports_traffic: bool = True
-) -> RouteTable:
-    """Return a table for one node, without the certificates and password hashes of ports that the node doesn't serve.
-
-    An older gateway would ignore a route's access controls, so unless ``has_policies`` is set, such a route has no
-    backends. The route stays in the table, so that its requests don't go to another service. Unless
-    ``reports_traffic`` is set, the gateway can't select canary tasks, because it would give them a full share. Those on
-    its own node are listed as draining, so that it still relays the connections that other gateways send to them.
-    """
+def filter_table_for_node(table: RouteTable, node: NodeId) -> RouteTable:
+    """Return a table for one node, without the certificates and password hashes of ports that the node doesn't serve."""
 
     def filter_route(route: Route) -> Route:
-        if not has_policies and list_required_options(route.ingress):
-            route = replace(route, backends=(), password_hashes={})
-        if not reports_traffic and route.canary_version:
-            backends = tuple(
-                replace(backend, draining=True, is_canary=False) if backend.is_canary else backend
-                for backend in route.backends
-                if not backend.is_canary or backend.node_id == node
-            )
-            route = replace(route, backends=backends, canary_version=0, canary_percent=0.0)
         if (route.certificate or route.password_hashes) and route.nodes is not None and node not in route.nodes:
             route = replace(route, certificate=b"", password_hashes={})
         if route.certificate_nodes is not None and node not in route.certificate_nodes:
             route = replace(route, certificate=b"")
         return route
 
-    if has_policies and reports_traffic and not any(map(_depends_on_nodes, table.routes)):
+    if not any(map(_depends_on_nodes, table.routes)):
         return table
     routes = tuple(map(filter_route, table.routes))
     return table if routes == table.routes else replace(table, routes=routes)
 
 
 def split_large_routes(table: RouteTable) -> RouteTable:
-    """Split routes with many backends into several entries, for readers that support this."""
+    """Split routes with many backends into several entries."""
     if all(len(route.backends) <= BACKENDS_MAX for route in table.routes):
         return table
     more = (
@@ -645,13 +611,8 @@ def _node_fields_for_backends(node: objects.Node) -> object:
         is_disconnected,
         is_down,
         node.spec,
-        _supports_task_socket(node),
         is_reached_by_tunnel(node),
     )
-
-
-def _supports_task_socket(node: objects.Node) -> bool:
-    return has_capability(node, NodeCapability.TASK_SOCKET)
 
 
 def _drain_disconnected_backends(view: StoreView, backends: Sequence[Backend]) -> tuple[Backend, ...]:

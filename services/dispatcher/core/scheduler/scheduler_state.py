@@ -24,10 +24,8 @@ from swarmbus.kit.model.objects import Network, SpecVersion
 from swarmbus.kit.model.specs import EndpointSpec, Resources, TaskSpec
 from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
-from swarmbus.kit.model.validation.secret_variables import are_secret_variables_allowed
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.constraints import parse_constraints
-from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.runtime_images import needs_runtimes
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
@@ -233,12 +231,6 @@ def _required_capabilities(task: TaskSpec, networks: Mapping[NetworkId, Network]
         yield node_capability_name(NodeCapability.CONFINEMENT)
     if needs_runtimes(task):
         yield node_capability_name(NodeCapability.RUNTIMES)
-    if has_lease(task):
-        yield node_capability_name(NodeCapability.LEASES)
-    if task.container.privileged:
-        yield node_capability_name(NodeCapability.PRIVILEGED)
-    if task.driver != "process" and are_secret_variables_allowed(task):
-        yield node_capability_name(NodeCapability.SECRET_VARIABLES)
     if task.copies is not None and task.copies.engine:
         yield driver_capability_name(task.copies.engine)
     for mount in task.container.mounts:

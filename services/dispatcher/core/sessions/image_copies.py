@@ -64,7 +64,7 @@ class _StoreNodes(NamedTuple):
     """The serving nodes that have reported, in the order of their hashes."""
     serving: frozenset[NodeId]
     is_known: bool
-    """Whether all serving nodes have reported. A node of version 0.4.0 never does."""
+    """Whether all serving nodes have reported."""
 
 
 class ImageCopies:
@@ -97,12 +97,8 @@ class ImageCopies:
         if isinstance(changed, Node) or (isinstance(changed, Task) and changed.service_id in self.index.stores):
             self._is_outdated = True
         if isinstance(changed, Node) and event.new is None:
-            self.remove_report(changed.id)
-
-    def remove_report(self, node: NodeId) -> None:
-        self._held.pop(node, None)
-        self._declined.pop(node, None)
-        self._is_outdated = True
+            self._held.pop(changed.id, None)
+            self._declined.pop(changed.id, None)
 
     def instruct(self, node: NodeId, report: ImageReport | None, now: float) -> ImageInstructions:
         """Record the report in a node's heartbeat, if there is one, and return the reply."""

@@ -9,10 +9,8 @@ from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
 from swarmbus.dispatcher.core.permissions.images import list_service_images
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.needed_images import NeededImageList
-from swarmbus.kit.messages.session import RETAINED_IMAGES_MAX
 from swarmbus.kit.model.ids import ResourceId, ServiceId
 from swarmbus.kit.model.objects import Resource, Service, Task, get_stack_name
-from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.build_tasks import is_build_task
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, StackImageStore, classify_system_task
@@ -64,11 +62,6 @@ class NeededImageIndex:
         if self._list is None:
             self._list = self._build_list()
         return self._list
-
-    def list_retained_images(self) -> tuple[str, ...]:
-        """Return the list for an agent of version 0.4.0."""
-        listed = self.get_list()
-        return tuple(filter(is_in_builtin_registry, (*listed.current, *listed.rollback)))[:RETAINED_IMAGES_MAX]
 
     def _update_service(self, service_id: ServiceId) -> None:
         before = self._services.pop(service_id, None), self.stores.pop(service_id, None)

@@ -19,7 +19,7 @@ BUILD_LABEL: Final = "swarmbus.build"
 GLIBC_LABEL: Final = "swarmbus.glibc"
 """The engine label with the version of a node's glibc, which determines the compiled packages that it can run.
 
-The value is ``none`` with another C library. Only nodes of earlier releases have the process driver without this label.
+The value is ``none`` with another C library.
 """
 
 _ENGINE_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}

@@ -11,9 +11,6 @@ from typing import NamedTuple
 
 from swarmbus.kit.model.networking.ingress import (
     ANY_ADDRESSES,
-    COOKIE,
-    HEADER_OPTIONS,
-    LABELS,
     effective_port,
     get_tls_secret_names,
 )
@@ -30,18 +27,6 @@ PAYLOAD_BYTES_MAX = 64 << 10
 BCRYPT_COST_MAX = 14
 """A check at this cost takes about a second, and all services of a gateway worker share one thread for checks."""
 HTPASSWD_HINT = suggest("create the file with ", host_command("htpasswd -nB", Placeholder("USER")))
-POLICY_OPTIONS = frozenset(
-    {
-        "allow", "basic-auth", "compress", "error-page", "forward-auth", "forward-auth-header", "h2c", "http2",
-        "maintenance", "redirect-from", "strip-prefix", "trusted-proxy", "no-wake", "canary-header", "slot",
-        *HEADER_OPTIONS,
-    }
-)  # fmt: skip
-"""The options that older releases don't know."""
-_POLICY_FIELDS = (
-    "basic_auth_secret", "compress", "error_page_config", "forward_auth", "h2c", "http2", "maintenance",
-    "redirect_from", "request_headers", "response_headers", "sticky_cookie", "strip_prefix", "trusted_proxies",
-)  # fmt: skip
 _NO_HTTP = HttpConfig()
 _FORWARD_AUTH = compile_lazily(r"([a-zA-Z0-9][a-zA-Z0-9_.-]*):([a-zA-Z0-9][a-zA-Z0-9_.-]*)(/[!-~]*)?")
 _HTPASSWD_LINE = compile_lazily(
@@ -180,37 +165,12 @@ def find_bypass_warnings(specs: Iterable[ServiceSpec], nodes: Collection[Node]) 
             yield f"{warning} on nodes without a firewall for task ports ({where}); run `supervisor doctor` there"
 
 
-def list_required_options(ingress: IngressConfig) -> list[str]:
-    """Return the names of the options without which a gateway must not forward a port's traffic."""
-    http = ingress.http or _NO_HTTP
-    options = {"h2c": http.h2c, "request-header": http.request_headers, "strip-prefix": http.strip_prefix}
-    return list_access_controls(ingress) + [name for name, value in options.items() if value]
-
-
 def get_task_options(ingress: IngressConfig) -> IngressConfig:
     """Return only the options that change what a task receives. They belong to the task's version."""
     http = ingress.http or _NO_HTTP
     paths = http.paths if http.strip_prefix else ()
     own = HttpConfig(h2c=http.h2c, request_headers=http.request_headers, strip_prefix=http.strip_prefix, paths=paths)
     return IngressConfig(proxy_to=ingress.proxy_to, transparent=ingress.transparent, http=own)
-
-
-def has_policy_fields(spec: ServiceSpec) -> bool:
-    """Return whether a service's ports, without its labels, have options that older clients don't know."""
-    return any(
-        port.ingress.allow
-        or any(getattr(port.ingress.http or _NO_HTTP, field) != getattr(_NO_HTTP, field) for field in _POLICY_FIELDS)
-        for port in spec.endpoint.ports
-    )
-
-
-def has_policy_labels(spec: ServiceSpec | None) -> bool:
-    """Return whether a service has port labels that an older manager can't parse, and would therefore ignore."""
-    labels = {} if spec is None else spec.annotations.labels
-    options = ((key.rpartition(".")[2], value) for key, value in labels.items() if key.startswith(LABELS))
-    return any(
-        name in POLICY_OPTIONS or (name, value.strip().lower()) == ("balance", COOKIE) for name, value in options
-    )
 
 
 def iter_http_configs(spec: ServiceSpec) -> Iterator[tuple[str, HttpConfig]]:

@@ -31,8 +31,7 @@ def derive_redirect_port(ingress: IngressConfig) -> PortConfig | None:
     """
     if not ingress.tls_auto or not (hosts := get_certificate_hostnames(ingress)):
         return None
-    # The redirected names are also in ``hosts``. An older gateway ignores ``redirect_from``, and would match every host
-    # name if ``hosts`` were empty.
+    # The redirected names are also in ``hosts``, because a port without ``hosts`` matches every hostname.
     redirected = () if ingress.http is None else tuple(map(str.lower, ingress.http.redirect_from))
     http = HttpConfig(hosts=hosts, redirect_from=redirected)
     derived = IngressConfig(http=http, addresses=ingress.addresses, nodes=ingress.nodes)

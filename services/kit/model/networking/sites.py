@@ -26,7 +26,7 @@ def get_site(node: Node) -> str:
 
 def supports_sites(node: Node) -> bool:
     """Return whether a node can be reached in a site, and can reach other nodes in one."""
-    return has_capability(node, NodeCapability.SITES) and has_capability(node, NodeCapability.OVERLAY)
+    return has_capability(node, NodeCapability.OVERLAY)
 
 
 def is_reached_by_tunnel(node: Node) -> bool:

@@ -42,7 +42,7 @@ FINDING_KEYS: Final = (
 
 class _Text(StrEnum):
     ABSENT = ""
-    """The default of a field that earlier releases require. It equals an empty string, but isn't the same object.
+    """The default of a field that 0.5.0 requires. It equals an empty string, but isn't the same object.
 
     msgspec omits a field only if it has the default object. So a field that is set to an empty string is still encoded.
     """
@@ -59,7 +59,7 @@ class PlacementFailure(Value, frozen=True, kw_only=True):
     remedy: str = field(default="", name="mend")
     """A remedy for this reason."""
     commands: tuple[SuggestedCommand, ...] = ()
-    """The commands that the remedy shows. Earlier releases send none."""
+    """The commands that the remedy shows."""
 
 
 class NearestMiss(Value, frozen=True, kw_only=True):
@@ -101,7 +101,7 @@ class Issue(Value, frozen=True, kw_only=True):
     remedy: str = field(default="", name="mend")
     """The remedy, including the command to run."""
     commands: tuple[SuggestedCommand, ...] = ()
-    """The commands that the remedy shows. Earlier releases send none."""
+    """The commands that the remedy shows."""
     task: str = ""
     """A task whose last log lines might show the cause."""
     caused_by: str = ""
@@ -144,7 +144,7 @@ class Issue(Value, frozen=True, kw_only=True):
     """The hosts that an existing certificate doesn't cover yet, or for which it has expired."""
 
     def __post_init__(self) -> None:
-        # Earlier releases can't decode a reply or a stored alert in which one of these fields is missing.
+        # 0.5.0 can't decode a reply or a stored alert in which one of these fields is missing.
         for group in (
             (self.kind, self.id, self.name, self.severity, self.text),
             (self.about, self.state, self.waits_for),

@@ -49,7 +49,7 @@ class RemedyFields(TypedDict):
 
 
 class HasRemedy(Protocol):
-    """A message with a remedy. The text is a field of its own, because earlier releases expect a string."""
+    """A message with a remedy."""
 
     @property
     def remedy(self) -> str: ...

@@ -1,6 +1,6 @@
 """Defines build tasks, which a node runs so that they can't take resources from its other tasks.
 
-A driver option marks them. Operators can't set driver options, and a node of an earlier release rejects this one.
+A driver option marks them. Operators can't set driver options.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ their common packages, and an image's digest follows from the packages' digests 
 
 Invariants:
 
-- The image's name identifies a runtime image, so the scheduler can avoid nodes of earlier releases.
+- The image's name identifies a runtime image, so the scheduler can avoid nodes that can't install it.
 - Stored images contain these types. A field is never renamed or removed, and a new field needs a default.
 """
 

@@ -7,7 +7,7 @@ changed, and it isn't rolled back with a service.
 An object without the label isn't removed when the stack expires, even if it had the label in an earlier deployment.
 
 A *group* is a set of objects that expires separately, inside a permanent stack or outside any stack. Its record is named
-after the group, and the label of its objects names that record. Earlier releases ignore both.
+after the group, and the label of its objects names that record.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Defines the service that stores the images of stacks, and the commands that operate on one stack's part of it.
 
 Users with the operator role upload here, and never to the cluster's own image store. The two stores are separate
-services, with separate ports and directories. A node of an older release can't run this service, so it serves nothing
-instead of ignoring the limits between stacks.
+services, with separate ports and directories.
 """
 
 from __future__ import annotations

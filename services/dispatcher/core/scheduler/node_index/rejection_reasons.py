@@ -48,12 +48,6 @@ def describe_capability(capability: str) -> str:
         return "support for confined processes"
     if name == NodeCapability.RUNTIMES:
         return "support for runtime images"
-    if name == NodeCapability.LEASES:
-        return "support for leases"
-    if name == NodeCapability.PRIVILEGED:
-        return "support for privileged containers"
-    if name == NodeCapability.SECRET_VARIABLES:
-        return "support for secrets in a container's variables"
     kind, _, plugin = name.partition("/")
     return f"{kind.lower()} plugin {plugin}"
 

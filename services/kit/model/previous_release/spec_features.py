@@ -1,7 +1,10 @@
-"""Names the groups of spec fields that older clients don't know.
+"""Names the groups of spec fields that a client may not know.
 
 Such a client drops these fields when it reads a spec, so its update would remove them. A client therefore lists the
-features that it knows in an update, and the leader rejects an update that removes any other feature.
+features that an update removes, and the leader rejects an update that removes any other feature.
+
+A 0.5.0 client knows all except ``public-ports``, and a 0.5.0 leader requires the names of the others. They are also
+the only way to recognize an unsupported client, because no request states its sender's version.
 """
 
 from __future__ import annotations
@@ -9,10 +12,22 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from swarmbus.kit.model.networking.port_policies import has_policy_fields
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import HttpConfig, ServiceSpec
 
 PORT_POLICIES: Final = "port-policies"
+_POLICY_FIELDS: Final = (
+    "basic_auth_secret", "compress", "error_page_config", "forward_auth", "h2c", "http2", "maintenance",
+    "redirect_from", "request_headers", "response_headers", "sticky_cookie", "strip_prefix", "trusted_proxies",
+)  # fmt: skip
+_NO_HTTP: Final = HttpConfig()
+
+
+def _has_policy_fields(spec: ServiceSpec) -> bool:
+    return any(
+        port.ingress.allow
+        or any(getattr(port.ingress.http or _NO_HTTP, field) != getattr(_NO_HTTP, field) for field in _POLICY_FIELDS)
+        for port in spec.endpoint.ports
+    )
 
 
 def _has_scaling_port_options(spec: ServiceSpec) -> bool:
@@ -25,7 +40,7 @@ def _has_slot_ports(spec: ServiceSpec) -> bool:
 
 
 FEATURES: Final[Mapping[str, tuple[str, Callable[[ServiceSpec], object]]]] = {
-    PORT_POLICIES: ("the options of its published ports", has_policy_fields),
+    PORT_POLICIES: ("the options of its published ports", _has_policy_fields),
     "autoscale": ("its autoscaling settings", lambda spec: spec.autoscale),
     "metrics": ("its metrics", lambda spec: spec.metrics),
     "canary": ("its canary steps", lambda spec: spec.update.canary),
