@@ -221,7 +221,7 @@ class VolumeProblems(Value, frozen=True, kw_only=True):
 VOLUME_PROBLEMS = declare_user_list("control.volume_troubles", VolumeProblemsRequest, VolumeProblems)
 VOLUME_NOTICES = declare_user_query("control.volume_notices", VolumeNoticesRequest, VolumeNotices)
 PLAN_VOLUME_MOVE = declare_user_query("control.plan_volume_move", VolumeMoveRequest, VolumeMovePlan)
-"""A feature serves this method. Every client also calls it to detect an older leader, which would lose pins."""
+"""A feature serves this method."""
 LIST_LOCAL_VOLUMES = declare_user_list("control.list_local_volumes", ListRequest, LocalVolumeList)
 KEEP_VOLUME = declare_user_write("control.keep_volume", KeepVolumeRequest, KeepVolumeReply)
 REMOVE_LOCAL_VOLUME = declare_user_write("control.remove_local_volume", RemoveLocalVolumeRequest, Empty)

@@ -21,8 +21,7 @@ from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.networking.sites import SITE_LABEL, find_relay, get_site, is_reached_by_tunnel, supports_sites
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import NodeState, Role
-from swarmbus.kit.model.typed_data.node_reports import TUNNEL, has_capability
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.typed_data.node_reports import TUNNEL
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 from swarmbus.operations.provision import remote_install, remote_repair
@@ -198,9 +197,9 @@ async def describe_site(context: Context, node: Node, nodes: Sequence[Node], *, 
     def is_settled(it: Node) -> bool:
         return TUNNEL.read(it).is_in_site or TUNNEL.read(it).has_address_conflict
 
-    managers = [each for each in nodes if each.role is Role.MANAGER and has_capability(each, NodeCapability.SITES)]
+    managers = [each for each in nodes if each.role is Role.MANAGER]
     with suppress(DeadlineExceeded):
-        if is_expected and managers:
+        if is_expected:
             node = await wait_for_node(
                 context, node.id, lambda it: SITE_LABEL in it.spec.annotations.labels, SITE_S, ""
             )

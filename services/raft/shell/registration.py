@@ -171,7 +171,6 @@ class MemberRegistration:
             await self._roster.add_or_update_member(self._member.record)
         elif not await self._request_join(link) or self._member.is_stale:
             # A member with stale Raft state rejoins under a new incarnation ID even if the leader accepted its request.
-            # An older leader that can't detect stale state then treats it as a member that lost its log.
             self._rejoin_with_new_incarnation()
             return
         await self._wait_until_registered()

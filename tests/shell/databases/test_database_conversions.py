@@ -58,7 +58,7 @@ class Cluster(permissions.Cluster):
         MemorySwarm.__init__(self, 0)
         for name in (f"n{number + 1}" for number in range(nodes)):
             description = a_node(name).description
-            engine = replace(description.engine, plugins=(NodeCapability.RUNTIMES, NodeCapability.LEASES))
+            engine = replace(description.engine, plugins=(NodeCapability.RUNTIMES,))
             self.add_node(name, role=Role.MANAGER, description=replace(description, engine=engine))
         for name, secret_id in REFERENCES.secret_ids.items():
             secret = SecretSpec(annotations=specs.build_annotations(MEMBERS, name), data=b"x")

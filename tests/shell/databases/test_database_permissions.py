@@ -46,7 +46,7 @@ FORK = Unfinished(operation=Operation.FORK, other="source")
 class Cluster(MemorySwarm):
     def __init__(self) -> None:
         super().__init__(0)
-        self.add_manager("n1", NodeCapability.SECRET_VARIABLES, NodeCapability.CONFINEMENT)
+        self.add_manager("n1", NodeCapability.CONFINEMENT)
 
     def add_manager(self, name: str, *plugins: str) -> None:
         description = a_node(name).description
@@ -86,9 +86,9 @@ class Cluster(MemorySwarm):
         return run_async(run())
 
 
-def test_user_of_one_stack_sees_that_manager_supports_databases() -> None:
+def test_0_5_0_client_of_one_stack_sees_that_manager_supports_databases() -> None:
     assert (
-        NodeCapability.SECRET_VARIABLES
+        "Isolation/secret-variables"
         in _strip_node_details(Cluster().state.nodes[NodeId("n1")]).description.engine.plugins
     )
 

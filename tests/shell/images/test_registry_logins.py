@@ -229,7 +229,6 @@ def old_manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
         (("-u", "ann:hush", "-p", "hush"), b"", "without a colon"),
         (("-u", "ann", "-p", "hush", "--stack", ""), b"", "--stack is empty"),
         (("-u", "ann", "-p", "hush", "--stack", "pr-*"), b"", "not a valid stack name"),
-        (("-u", "ann", "-p", "hush"), b"", "upgrade the managers"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

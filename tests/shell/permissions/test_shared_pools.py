@@ -242,8 +242,7 @@ def test_image_lookups_of_one_user_leave_capacity_for_admins() -> None:
         engine = replace(node.description, drivers=("docker",))
         cluster.write(build_update_op(replace(node, role=Role.MANAGER, description=engine)))
         agents: Any = SimpleNamespace(
-            image_query_nodes=lambda: set(cluster.state.nodes),
-            get_stored_login_nodes=set,
+            get_connected_nodes=lambda: set(cluster.state.nodes),
             send_request=lambda _, query: sent.append(query.image),
         )
         ids: Any = SimpleNamespace(new=lambda _: str(len(sent)))

@@ -136,7 +136,7 @@ class Manager:
         )
         self._requests = RequestProcessor(self._table, runtime, leader, state, leader, leader)
         ControlApi(self._requests, WatchStreams(state, None)).serve()
-        no_agents = SimpleNamespace(image_query_nodes=tuple)
+        no_agents = SimpleNamespace(get_connected_nodes=tuple)
         self._table.on_call(images.RESOLVE, ImageLookupBroker(state, ids, no_agents).resolve)
 
     async def send(self, user: User, method: Any, message: Any) -> Any:

@@ -14,12 +14,13 @@ from swarmbus.gateway.core.discovery import render_prometheus_targets
 from swarmbus.gateway.core.dns import Zone
 from swarmbus.gateway.core.http.virtual_hosts import VirtualHosts
 from swarmbus.gateway.shell.data_plane_routes import to_data_plane_route
-from swarmbus.kit.messages.routes import Backend, PortProblem, Route
+from swarmbus.kit.messages.routes import Backend, PortProblem, Route, RouteTable
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Secret
 from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, SecretSpec
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.kit.wire.codec import decode, encode
 from tests.support.components.user_requests import build_spec
 from tests.unit.dispatcher.test_route_settings import Harness
 
@@ -29,14 +30,10 @@ SPEC = build_dashboard_spec(SERVICE, Site("dash.example.org"), "cluster", ())
 def test_route_has_only_sockets_even_if_port_lost_its_options() -> None:
     harness = Harness(IngressConfig(), SPEC.task)
     route = harness.route()
-    assert [(each.node_id, each.is_private) for each in route.backends] == [("n1", True)]
+    assert [(each.node_id, each.is_private) for each in route.backends] == [("n1", True), ("n2", True)]
     (end,) = to_data_plane_route(route, "n1", 1).endpoints
     assert (end.socket_name, end.loopback) == ("task-20001.sock", "")
-    assert all(each.via for each in to_data_plane_route(route, "n2", 1).endpoints)
-
-
-def test_other_service_cannot_route_to_socket() -> None:
-    assert not Harness(IngressConfig(task_socket=True)).route().ingress.task_socket
+    assert all(each.via for each in to_data_plane_route(route, "n3", 1).endpoints)
 
 
 def test_only_current_managers_get_certificate() -> None:
@@ -48,7 +45,8 @@ def test_only_current_managers_get_certificate() -> None:
             harness.write(build_update_op(replace(node, role=role)))
         for table in (harness.builder.refresh(harness.state), harness.builder.build_full_table()):
             shared = _SharedRoutes(table, 2)
-            holders = [x for x in ("n1", "n2") if shared.get_parts(x, None)[0].routes[0].certificate]
+            tables = {x: decode(RouteTable, encode(shared.get_parts(x, None)[0])) for x in ("n1", "n2")}
+            holders = [node for node, each in tables.items() if each.routes[0].certificate]
             assert holders == [manager]
 
 

@@ -92,10 +92,8 @@ class Cluster(MemorySwarm):
             description.engine,
             plugins=(
                 NodeCapability.RUNTIMES,
-                NodeCapability.LEASES,
                 NodeCapability.CONFINEMENT,
                 NodeCapability.OVERLAY,
-                NodeCapability.STORED_OPERATIONS,
             ),
         )
         return self.add_node(name, description=replace(description, engine=engine), role=role).id
@@ -490,7 +488,7 @@ def test_members_run_in_site_only_when_constraint_selects_it() -> None:
 
 def test_member_is_replaced_when_spare_node_appears_later() -> None:
     cluster = Cluster()
-    cluster.add_node("unsuitable")
+    cluster.add_node("unsuitable", description=replace(a_node("unsuitable").description, drivers=("docker",)))
     cluster.lose_node(node := cluster.node_of(1))
     cluster.advance_time(2 * 86400)
     assert cluster.node_of(1) == node

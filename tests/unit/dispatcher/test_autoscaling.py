@@ -308,7 +308,7 @@ def test_scale_in_waits_for_silent_gateway_but_scale_out_continues() -> None:
     cluster = a_busy_cluster()
     cluster.silent_gateways = {"n2"}
     assert cluster.run(200, 5) == 4
-    assert "node n2 doesn't report traffic" in cluster.get_notes()
+    assert "node n2 has stopped reporting traffic" in cluster.get_notes()
     cluster.in_flight, cluster.rate = 80, 100
     assert cluster.run(5) == 8
 

@@ -11,6 +11,7 @@ import pytest
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import iter_node_attributes
 from swarmbus.gateway.core.authorization.stack_scope import _strip_node_details
 from swarmbus.kit.model.objects import EngineDescription, Node, NodeDescription
+from swarmbus.kit.model.previous_release.wire_names import VERSION_CAPABILITIES
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.typed_data import node_reports
@@ -50,6 +51,7 @@ STORED = [
             "Image/packages",
             "Firewall/task-ports",
             "Task/loopback-ports",
+            "Task/builds",
             "RestoreTest/original",
             "Dispatcher/operations",
             "Gateway/task-options",
@@ -58,7 +60,6 @@ STORED = [
             "Task/leases",
             "Gateway/task-socket",
             "Gateway/request-log",
-            "Task/builds",
             "Gateway/sites",
         ),
     ),
@@ -84,7 +85,7 @@ STORED = [
 def test_report_has_stable_stored_form(key: ReportKey, value: object, entries: tuple[str, ...]) -> None:
     assert key.encode(value) == entries
     assert key.decode(each for _, _, stored in STORED for each in stored) == value
-    assert key.encode(key.read(PLAIN)) == ()
+    assert key.encode(key.read(PLAIN)) == (VERSION_CAPABILITIES if key is node_reports.CAPABILITIES else ())
 
 
 def test_previous_release_can_store_values_of_new_keys() -> None:

@@ -118,7 +118,7 @@ def replace_volume_secret(volume: Volume, old: set[str], new: SecretId) -> Volum
 def is_rotating_secrets(service: Service) -> bool:
     """Return whether a service's update only rotates secrets. Its previous spec is then from an earlier update.
 
-    The update pauses on failure, so that a leader of an earlier release doesn't roll back to that spec.
+    The update pauses on failure, so that it doesn't roll back to that spec. That action also identifies the rotation.
     """
     status = service.update_status
     return status is not None and (status.state, status.on_failure) == (UpdateState.UPDATING, FailureAction.PAUSE)

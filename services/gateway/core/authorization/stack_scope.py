@@ -227,9 +227,6 @@ def _strip_node_details(node: Node) -> Node:
         NodeCapability.LOOPBACK_PORTS,
         NodeCapability.RUNTIMES,
         NodeCapability.APP_PACKAGES,
-        NodeCapability.SECRET_VARIABLES,
-        NodeCapability.LEASES,
-        NodeCapability.STORED_OPERATIONS,
     }
     labels = {name: value for name, value in description.engine.labels.items() if name == GLIBC_LABEL}
     visible = NodeDescription(

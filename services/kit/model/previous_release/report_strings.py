@@ -9,6 +9,7 @@ from ipaddress import IPv4Network
 from itertools import accumulate
 from typing import Final
 
+from swarmbus.kit.model.previous_release.wire_names import VERSION_CAPABILITIES
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.typed_data import report_types
@@ -81,8 +82,8 @@ def _parse_host_volumes(entries: tuple[str, ...]) -> HostVolumeReport:
 
 
 CAPABILITIES: Final[ReportForm[frozenset[NodeCapability]]] = ReportForm(
-    tuple(each.value for each in NodeCapability),
-    lambda capabilities: (each.value for each in NodeCapability if each in capabilities),
+    (*(each.value for each in NodeCapability), *VERSION_CAPABILITIES),
+    lambda capabilities: (*(each.value for each in NodeCapability if each in capabilities), *VERSION_CAPABILITIES),
     lambda entries: frozenset(each for each in NodeCapability if each.value in entries),
 )
 HAS_FULL_DISK: Final[ReportForm[bool]] = ReportForm(
