@@ -6,12 +6,12 @@ import argparse
 import importlib
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.framework.parser import Arguments, CommandParser
 from swarmbus.client.socket import SOCKET_VARIABLE
 from swarmbus.kit.features import FeaturePart, load_parts
 
@@ -65,6 +65,16 @@ class Command(Struct, frozen=True, kw_only=True):
         """The text that starts the command's help and its entry in the reference."""
         advice = f" In most cases, use {self.preferred} instead." if self.preferred else ""
         return f"{self.summary[:1].upper()}{self.summary[1:]}.{advice}"
+
+
+def declare_command(name: str, summary: str, *arguments: Arguments, **settings: Any) -> Callable[[Run], Command]:
+    """Return a decorator that turns a command's implementation into a ``Command`` with these ``settings``."""
+
+    def add_arguments(parser: CommandParser) -> None:
+        for add in arguments:
+            add(parser)
+
+    return lambda run: Command(name=name, summary=summary, arguments=add_arguments, run=run, **settings)
 
 
 class HelpSection(Enum):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn
 
 from swarmbus.cli.framework.docker_hints import explain_unsupported_flag, find_equivalent_flag
@@ -177,6 +177,22 @@ def add_boolean_flag(parser: argparse.ArgumentParser, *names: str, **settings: A
 
 def add_repeatable_flag(parser: argparse.ArgumentParser, *names: str, **settings: Any) -> None:
     parser.add_argument(*names, action="append", default=[], **settings)
+
+
+Arguments = Callable[[CommandParser], object]
+"""Adds arguments or flags to a command's parser. A parser is built only for the command that runs."""
+
+
+def argument(*names: str, **settings: Any) -> Arguments:
+    return lambda parser: parser.add_argument(*names, **settings)
+
+
+def boolean_flag(*names: str, **settings: Any) -> Arguments:
+    return lambda parser: add_boolean_flag(parser, *names, **settings)
+
+
+def repeatable_flag(*names: str, **settings: Any) -> Arguments:
+    return lambda parser: add_repeatable_flag(parser, *names, **settings)
 
 
 def add_json_flag(parser: argparse.ArgumentParser) -> None:

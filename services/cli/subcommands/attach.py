@@ -6,18 +6,19 @@ import argparse
 
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
+from swarmbus.cli.framework.parser import argument, boolean_flag
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.kit.messages.exec import Attach
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("task", metavar="TASK", help=TASK_HELP)
-    add_boolean_flag(parser, "--no-stdin", help="don't attach standard input, even if the task keeps it open")
-
-
+@declare_command(
+    "attach",
+    "attach to a task's input and output, and exit with its exit code",
+    argument("task", metavar="TASK", help=TASK_HELP),
+    boolean_flag("--no-stdin", help="don't attach standard input, even if the task keeps it open"),
+)
 async def _attach_to_task(context: Context, flags: argparse.Namespace) -> int:
     reply = await find_task(context, flags.task)
     container = None if reply.spec is None else reply.spec.task.container
@@ -33,11 +34,4 @@ async def _attach_to_task(context: Context, flags: argparse.Namespace) -> int:
     return session.exit_code or CommandExitCode.OK
 
 
-COMMANDS = (
-    Command(
-        name="attach",
-        summary="attach to a task's input and output, and exit with its exit code",
-        arguments=_add_arguments,
-        run=_attach_to_task,
-    ),
-)
+COMMANDS = (_attach_to_task,)

@@ -12,8 +12,13 @@ from pathlib import Path
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_json_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_json_flag,
+    boolean_flag,
+)
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.extensions import LEADER_KINDS
@@ -54,11 +59,13 @@ def _add_backup_file_arguments(parser: CommandParser) -> None:
     )
 
 
-def _add_create_arguments(parser: CommandParser) -> None:
-    _add_backup_file_arguments(parser)
-    add_boolean_flag(parser, "--force", help="overwrite an existing file")
-
-
+@declare_command(
+    "create",
+    "save the cluster state to an encrypted file",
+    _add_backup_file_arguments,
+    boolean_flag("--force", help="overwrite an existing file"),
+    preferred="`swarmctl backup enable`",
+)
 async def _create_backup(context: Context, flags: argparse.Namespace) -> None:
     _check_can_overwrite(flags)
     passphrase, min_length = _read_passphrase(flags, twice=True)
@@ -92,11 +99,14 @@ def _write_backup_file(path: Path, data: bytes) -> None:
         raise FailedPrecondition(f"cannot write {path}: {error.strerror}") from None
 
 
-def _add_verify_arguments(parser: CommandParser) -> None:
-    _add_backup_file_arguments(parser)
-    add_json_flag(parser)
-
-
+@declare_command(
+    "verify",
+    "check a backup file's integrity and summarize its contents",
+    _add_backup_file_arguments,
+    add_json_flag,
+    preferred="`swarmctl backup enable` and `swarmctl backup status`",
+    needs_node=False,
+)
 async def _verify_backup(context: Context, flags: argparse.Namespace) -> None:
     content = _read_backup_file(flags)
     if flags.json:
@@ -111,11 +121,13 @@ async def _verify_backup(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_line(f"backup is valid: {_format_backup_summary(content)}")
 
 
-def _add_restore_arguments(parser: CommandParser) -> None:
-    _add_backup_file_arguments(parser)
-    add_boolean_flag(parser, "--dry-run", help="show what would be restored, without restoring it")
-
-
+@declare_command(
+    "restore",
+    "restore a backup file into a new cluster",
+    _add_backup_file_arguments,
+    boolean_flag("--dry-run", help="show what would be restored, without restoring it"),
+    preferred="a recovery kit with `swarmctl init --recover`",
+)
 async def _restore_backup(context: Context, flags: argparse.Namespace) -> None:
     content = _read_backup_file(flags)
     foreign = await _objects_not_in_backup(context, content)
@@ -246,26 +258,7 @@ def _format_backup_summary(content: BackupContent) -> str:
 
 
 COMMANDS = (
-    Command(
-        name="create",
-        summary="save the cluster state to an encrypted file",
-        preferred="`swarmctl backup enable`",
-        arguments=_add_create_arguments,
-        run=_create_backup,
-    ),
-    Command(
-        name="verify",
-        summary="check a backup file's integrity and summarize its contents",
-        preferred="`swarmctl backup enable` and `swarmctl backup status`",
-        arguments=_add_verify_arguments,
-        run=_verify_backup,
-        needs_node=False,
-    ),
-    Command(
-        name="restore",
-        summary="restore a backup file into a new cluster",
-        preferred="a recovery kit with `swarmctl init --recover`",
-        arguments=_add_restore_arguments,
-        run=_restore_backup,
-    ),
+    _create_backup,
+    _verify_backup,
+    _restore_backup,
 )

@@ -11,7 +11,7 @@ from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.formatting.tables import CLUSTER_HEADER, build_cluster_rows
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     SETTING,
@@ -22,6 +22,9 @@ from swarmbus.cli.framework.parser import (
     add_json_flag,
     add_list_output_flags,
     add_repeatable_flag,
+    argument,
+    boolean_flag,
+    repeatable_flag,
 )
 from swarmbus.cli.subcommands.cluster_flags import add_setting_flags, apply_setting_flags, get_setting_flag_values
 from swarmbus.client.clusters import DEFAULT
@@ -43,16 +46,15 @@ def _add_name_argument(parser: CommandParser) -> None:
     )
 
 
-def _add_inspect_arguments(parser: CommandParser) -> None:
-    _add_name_argument(parser)
-    add_format_flags(parser)
-
-
+@declare_command("inspect", "show the cluster and its join tokens", _add_name_argument, add_format_flags)
 async def _inspect_cluster(context: Context, flags: argparse.Namespace) -> None:
     cluster = await context.client.clusters.get(flags.name)
     print_object_details(context, flags, cluster, lambda: format_cluster_details(cluster))
 
 
+@declare_command(
+    "ls", "list clusters", add_list_output_flags, preferred="`swarmctl cluster inspect`", aliases=("list",)
+)
 async def _list_clusters(context: Context, flags: argparse.Namespace) -> None:
     clusters = await context.client.clusters.list()
     rows = build_cluster_rows(clusters, now=context.clock.wall(), no_trunc=flags.no_trunc)
@@ -133,14 +135,13 @@ def _add_update_arguments(parser: CommandParser) -> None:
     parser.declare_clearable("--log-driver")
 
 
-def _add_join_token_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
-        "role", metavar="worker|manager", choices=[role.value for role in Role], help="role of the joining node"
-    )
-    add_boolean_flag(parser, "--rotate", help="rotate the token first, which invalidates the old one")
-    add_boolean_flag(parser, "-q", "--quiet", help="print only the token")
-
-
+@declare_command(
+    "join-token",
+    "show the join command, or rotate a join token",
+    argument("role", metavar="worker|manager", choices=[role.value for role in Role], help="role of the joining node"),
+    boolean_flag("--rotate", help="rotate the token first, which invalidates the old one"),
+    boolean_flag("-q", "--quiet", help="print only the token"),
+)
 async def _show_or_rotate_join_token(context: Context, flags: argparse.Namespace) -> None:
     role = Role(flags.role)
     clusters = context.client.clusters
@@ -164,16 +165,15 @@ async def _show_or_rotate_join_token(context: Context, flags: argparse.Namespace
     )
 
 
-def _add_unlock_key_arguments(parser: CommandParser) -> None:
-    _add_name_argument(parser)
-    add_boolean_flag(parser, "-q", "--quiet", help="print only the key (default)")
-    add_boolean_flag(
-        parser,
-        "--rotate",
-        help="rotate the key first; the old key stops working on each manager that receives the new one",
-    )
-
-
+@declare_command(
+    "unlock-key",
+    "show or rotate the manager unlock key",
+    _add_name_argument,
+    boolean_flag("-q", "--quiet", help="print only the key (default)"),
+    boolean_flag(
+        "--rotate", help="rotate the key first; the old key stops working on each manager that receives the new one"
+    ),
+)
 async def _show_or_rotate_unlock_key(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     if flags.rotate:
         await context.client.clusters.rotate_unlock_key(flags.name)
@@ -185,24 +185,22 @@ async def _show_or_rotate_unlock_key(context: Context, flags: argparse.Namespace
     return CommandExitCode.OK
 
 
-def _add_rotate_root_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
-        "--ca-cert", metavar="FILE", help="new root CA certificate in PEM format (default: generate one)"
-    )
-    parser.add_argument("--ca-key", metavar="FILE", help="private key of the new root CA certificate, in PEM format")
-    add_repeatable_flag(
-        parser,
+@declare_command(
+    "rotate-ca",
+    "rotate the root CA certificate, one node at a time",
+    argument("--ca-cert", metavar="FILE", help="new root CA certificate in PEM format (default: generate one)"),
+    argument("--ca-key", metavar="FILE", help="private key of the new root CA certificate, in PEM format"),
+    repeatable_flag(
         "--external-ca",
         metavar="SIGNER",
         help=f"external CA that holds the new root CA key (alternative to --ca-key), in the form {FORM} (repeatable)",
-    )
-    add_boolean_flag(
-        parser, "--remove-external-ca", help="stop using the external CA, and store the new root CA key in the cluster"
-    )
-    add_boolean_flag(parser, "--abort", help="abort the rotation and keep the current root CA certificate")
-    add_json_flag(parser)
-
-
+    ),
+    boolean_flag(
+        "--remove-external-ca", help="stop using the external CA, and store the new root CA key in the cluster"
+    ),
+    boolean_flag("--abort", help="abort the rotation and keep the current root CA certificate"),
+    add_json_flag,
+)
 async def _rotate_root_ca(context: Context, flags: argparse.Namespace) -> None:
     if flags.abort and (flags.ca_cert or flags.ca_key or flags.remove_external_ca):
         raise UsageError("--abort cannot be combined with a new root", "use only one of them")
@@ -352,38 +350,11 @@ def _apply_update_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argpa
 
 
 COMMANDS = (
-    Command(
-        name="inspect",
-        summary="show the cluster and its join tokens",
-        arguments=_add_inspect_arguments,
-        run=_inspect_cluster,
-    ),
-    Command(
-        name="join-token",
-        summary="show the join command, or rotate a join token",
-        arguments=_add_join_token_arguments,
-        run=_show_or_rotate_join_token,
-    ),
-    Command(
-        name="ls",
-        summary="list clusters",
-        preferred="`swarmctl cluster inspect`",
-        arguments=add_list_output_flags,
-        run=_list_clusters,
-        aliases=("list",),
-    ),
-    Command(
-        name="rotate-ca",
-        summary="rotate the root CA certificate, one node at a time",
-        arguments=_add_rotate_root_arguments,
-        run=_rotate_root_ca,
-    ),
-    Command(
-        name="unlock-key",
-        summary="show or rotate the manager unlock key",
-        arguments=_add_unlock_key_arguments,
-        run=_show_or_rotate_unlock_key,
-    ),
+    _inspect_cluster,
+    _show_or_rotate_join_token,
+    _list_clusters,
+    _rotate_root_ca,
+    _show_or_rotate_unlock_key,
     Command(
         name="update",
         summary="update settings or rotate join tokens",

@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import CommandParser, UsageError, argument
 from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts
 from swarmbus.cli.subcommands.secrets_configs import read_file_or_stdin
 from swarmbus.kit.runtime.text_files import read_file
@@ -17,21 +17,23 @@ from swarmbus.operations.ssh.addresses import parse_ssh_address
 from swarmbus.operations.ssh.known_nodes import clear_learned_managers, load_known_nodes
 
 
-def _add_new_context_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the context")
-    parser.add_argument(
+@declare_command(
+    "add",
+    "add a context for a remote cluster",
+    argument("name", metavar="NAME", help="name of the context"),
+    argument(
         "address",
         nargs="?",
         metavar="ADDRESS",
         help="manager addresses: ssh://[USER@]HOST[,HOST…][/PATH/OF/control.sock]",
-    )
-    parser.add_argument(
+    ),
+    argument(
         "--credential",
         metavar="FILE",
         help="credential file from `swarmctl user create`, instead of ADDRESS; - for standard input",
-    )
-
-
+    ),
+    needs_node=False,
+)
 async def _add_context(context: Context, flags: argparse.Namespace) -> None:
     if flags.name in {LOCAL_CONTEXT, "", ".", ".."} or "/" in flags.name:
         raise UsageError(f"invalid context name {flags.name!r}", "choose another name")
@@ -70,14 +72,6 @@ def _delete_credential(contexts: SavedContexts, name: str) -> None:
         Path(contexts.get_credential_path(name)).unlink(missing_ok=True)
 
 
-def _add_update_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="CONTEXT", help="name of a context with a credential, or a credential file")
-    parser.add_argument("address", metavar="ADDRESS", help="remote API of a new manager, as HOST:PORT")
-    parser.add_argument(
-        "--ca-digest", required=True, metavar="DIGEST", help="digest of the new CA, from the recovery's report"
-    )
-
-
 def _find_credential_file(name: str) -> str:
     file = SavedContexts().addresses.get(name, name)
     if not os.path.isfile(file):
@@ -86,6 +80,14 @@ def _find_credential_file(name: str) -> str:
     return file
 
 
+@declare_command(
+    "update",
+    "connect a credential to a recovered cluster",
+    argument("name", metavar="CONTEXT", help="name of a context with a credential, or a credential file"),
+    argument("address", metavar="ADDRESS", help="remote API of a new manager, as HOST:PORT"),
+    argument("--ca-digest", required=True, metavar="DIGEST", help="digest of the new CA, from the recovery's report"),
+    needs_node=False,
+)
 async def _update_context(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.client.remote_api import RemoteApi  # noqa: PLC0415 - only needed for credentials
     from swarmbus.kit.bus.zmq import ZmqBus  # noqa: PLC0415
@@ -104,12 +106,14 @@ def _add_name_argument(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="CONTEXT", help=f"name of a context, or '{LOCAL_CONTEXT}' for the local node")
 
 
+@declare_command("use", "set the current context", _add_name_argument, needs_node=False)
 async def _use_context(context: Context, flags: argparse.Namespace) -> None:
     contexts = _load_contexts_requiring_name(flags.name)
     contexts.current = "" if flags.name == LOCAL_CONTEXT else flags.name
     contexts.save()
 
 
+@declare_command("rm", "remove a context", _add_name_argument, aliases=("remove",), needs_node=False)
 async def _remove_context(context: Context, flags: argparse.Namespace) -> None:
     if flags.name == LOCAL_CONTEXT:
         context.output.print_warnings([f"the context {LOCAL_CONTEXT} is built in and cannot be removed"])
@@ -131,6 +135,7 @@ def _load_contexts_requiring_name(name: str) -> SavedContexts:
     return contexts
 
 
+@declare_command("ls", "list contexts", aliases=("list",), needs_node=False)
 async def _list_contexts(context: Context, flags: argparse.Namespace) -> None:
     contexts = SavedContexts()
     rows = [
@@ -158,30 +163,9 @@ def _describe_address(name: str, address: str) -> str:
 
 
 COMMANDS = (
-    Command(
-        name="add",
-        summary="add a context for a remote cluster",
-        arguments=_add_new_context_arguments,
-        run=_add_context,
-        needs_node=False,
-    ),
-    Command(
-        name="use", summary="set the current context", arguments=_add_name_argument, run=_use_context, needs_node=False
-    ),
-    Command(
-        name="update",
-        summary="connect a credential to a recovered cluster",
-        arguments=_add_update_arguments,
-        run=_update_context,
-        needs_node=False,
-    ),
-    Command(name="ls", summary="list contexts", run=_list_contexts, aliases=("list",), needs_node=False),
-    Command(
-        name="rm",
-        summary="remove a context",
-        arguments=_add_name_argument,
-        run=_remove_context,
-        aliases=("remove",),
-        needs_node=False,
-    ),
+    _add_context,
+    _use_context,
+    _update_context,
+    _list_contexts,
+    _remove_context,
 )

@@ -12,9 +12,9 @@ from pathlib import Path, PurePosixPath
 
 from swarmbus.cli.formatting.terminal import read_input_chunks
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.cli.framework.parser import UsageError, argument
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.messages.exec import ReadFiles, WriteFiles
@@ -27,11 +27,12 @@ STREAM = "-"
 """The path argument that stands for a tar archive on standard input or output."""
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("source", metavar="SOURCE", help="PATH, TASK:PATH, or - for a tar archive on standard input")
-    parser.add_argument("target", metavar="TARGET", help=f"PATH, TASK:PATH, or - for a tar archive; TASK: {TASK_HELP}")
-
-
+@declare_command(
+    "cp",
+    "copy files to or from a task",
+    argument("source", metavar="SOURCE", help="PATH, TASK:PATH, or - for a tar archive on standard input"),
+    argument("target", metavar="TARGET", help=f"PATH, TASK:PATH, or - for a tar archive; TASK: {TASK_HELP}"),
+)
 async def _copy_files(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     source, target = _parse_location(flags.source), _parse_location(flags.target)
     if (source[0] == "") == (target[0] == ""):
@@ -144,4 +145,4 @@ def _write_to_stdout(data: bytes) -> None:
     sys.stdout.buffer.flush()
 
 
-COMMANDS = (Command(name="cp", summary="copy files to or from a task", arguments=_add_arguments, run=_copy_files),)
+COMMANDS = (_copy_files,)

@@ -10,8 +10,13 @@ from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag, add_repeatable_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import (
+    add_json_flag,
+    argument,
+    boolean_flag,
+    repeatable_flag,
+)
 from swarmbus.client.watch import ObjectChange
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.actors import format_actor
@@ -25,22 +30,21 @@ from swarmbus.kit.state.tables import Table, get_unique_name
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    add_repeatable_flag(
-        parser, "--type", metavar="TYPE", help="show only events for this object type: node, service, task, …"
-    )
-    add_repeatable_flag(parser, "--service", metavar="SERVICE", help="show only events for this service and its tasks")
-    parser.add_argument(
+@declare_command(
+    "events",
+    "stream changes to nodes, services, tasks, and other objects",
+    repeatable_flag("--type", metavar="TYPE", help="show only events for this object type: node, service, task, …"),
+    repeatable_flag("--service", metavar="SERVICE", help="show only events for this service and its tasks"),
+    argument(
         "--since",
         default="0",
         metavar="WHEN",
         help="also show past events, since a duration ago (such as 10m) or after a version number of the cluster state",
-    )
-    add_boolean_flag(parser, "--no-follow", help="exit after showing past events")
-    add_boolean_flag(parser, "--once", help="exit after the first event")
-    add_json_flag(parser)
-
-
+    ),
+    boolean_flag("--no-follow", help="exit after showing past events"),
+    boolean_flag("--once", help="exit after the first event"),
+    add_json_flag,
+)
 async def _stream_events(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
     tables = reading.parse_each(parsing.make_enum_parser(Table), flags.type, "--type")
@@ -135,11 +139,4 @@ def _format_object_state(changed: Object) -> str:
             return get_unique_name(changed)
 
 
-COMMANDS = (
-    Command(
-        name="events",
-        summary="stream changes to nodes, services, tasks, and other objects",
-        arguments=_add_arguments,
-        run=_stream_events,
-    ),
-)
+COMMANDS = (_stream_events,)

@@ -8,23 +8,21 @@ from collections.abc import Iterator
 
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.command_registry import TrailingArgumentsMode, declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_repeatable_flag
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_repeatable_flag,
+    argument,
+    boolean_flag,
+)
 from swarmbus.cli.framework.task_selection import TASK_HELP, find_task
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model import parsing
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.flags.checking_parser import find_unset_variables
-
-
-def _add_arguments(parser: CommandParser) -> None:
-    add_boolean_flag(parser, "-i", "--interactive", help="forward standard input to the command")
-    add_boolean_flag(parser, "-t", "--tty", help="allocate a pseudo-terminal")
-    add_boolean_flag(parser, "-it", "-ti", dest="both", help="same as -i -t")
-    add_command_flags(parser)
-    parser.add_argument("-u", "--user", default="", metavar="USER", help="run as this user (default: the task's user)")
 
 
 def add_command_flags(parser: CommandParser) -> None:
@@ -38,6 +36,17 @@ def add_command_flags(parser: CommandParser) -> None:
     parser.add_argument("-w", "--workdir", default="", metavar="DIR", help="working directory (default: the task's)")
 
 
+@declare_command(
+    "exec",
+    "run a command inside a task, and exit with its exit code",
+    boolean_flag("-i", "--interactive", help="forward standard input to the command"),
+    boolean_flag("-t", "--tty", help="allocate a pseudo-terminal"),
+    boolean_flag("-it", "-ti", dest="both", help="same as -i -t"),
+    add_command_flags,
+    argument("-u", "--user", default="", metavar="USER", help="run as this user (default: the task's user)"),
+    tail=TrailingArgumentsMode.ARGUMENTS,
+    usage="TASK COMMAND [ARGUMENT…]",
+)
 async def _exec_in_task(context: Context, flags: argparse.Namespace) -> int:
     argv = _parse_exec_command(flags.words, flags.dashed)
     if not argv:
@@ -88,13 +97,4 @@ def _parse_exec_command(arguments: list[str], dashed: list[str] | None) -> tuple
     return tuple(command) if arguments else ()
 
 
-COMMANDS = (
-    Command(
-        name="exec",
-        summary="run a command inside a task, and exit with its exit code",
-        arguments=_add_arguments,
-        run=_exec_in_task,
-        tail=TrailingArgumentsMode.ARGUMENTS,
-        usage="TASK COMMAND [ARGUMENT…]",
-    ),
-)
+COMMANDS = (_exec_in_task,)

@@ -9,8 +9,14 @@ from typing import Any
 from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json, to_json_value
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, with_extensions
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_json_flag, add_no_trunc_flag
+from swarmbus.cli.framework.command_registry import declare_command, with_extensions
+from swarmbus.cli.framework.parser import (
+    UsageError,
+    add_json_flag,
+    add_no_trunc_flag,
+    argument,
+    boolean_flag,
+)
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.actors import format_actor
@@ -32,24 +38,25 @@ _BOOKKEEPING = ("meta", "previous_spec", "previous_spec_version")
 """The fields to omit from the output, because they change only together with another field that is shown."""
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
+@declare_command(
+    "history",
+    "show an object's change history, or an application's releases",
+    argument(
         "ref",
         nargs="?",
         metavar="OBJECT",
         help="ID, name, or ID prefix of any object, including a removed one; or an application",
-    )
-    add_boolean_flag(parser, "-r", "--related", help="include the tasks of a service or node")
-    parser.add_argument(
+    ),
+    boolean_flag("-r", "--related", help="include the tasks of a service or node"),
+    argument(
         "--last",
         default="50",
         metavar="NUMBER",
         help="number of most recent changes (transactions) to show (default 50)",
-    )
-    add_json_flag(parser)
-    add_no_trunc_flag(parser)
-
-
+    ),
+    add_json_flag,
+    add_no_trunc_flag,
+)
 async def _show_history(context: Context, flags: argparse.Namespace) -> None:
     if flags.ref is None:
         raise UsageError("missing: OBJECT", "see `swarmctl history --help`")
@@ -173,13 +180,4 @@ def _format_value(value: Any) -> str:
     return value if isinstance(value, str) else serialize_json_for_stdout(value)
 
 
-COMMANDS = (
-    with_extensions(
-        Command(
-            name="history",
-            summary="show an object's change history, or an application's releases",
-            arguments=_add_arguments,
-            run=_show_history,
-        )
-    ),
-)
+COMMANDS = (with_extensions(_show_history),)

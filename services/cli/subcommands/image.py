@@ -10,8 +10,8 @@ from random import Random
 from typing import TYPE_CHECKING, NoReturn
 
 from swarmbus.addons.images.store import store_for_task
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.framework.command_registry import Command, declare_command
+from swarmbus.cli.framework.parser import CommandParser, argument
 from swarmbus.kit.model.syntax.image_names import with_digest
 from swarmbus.kit.model.workloads.stack_image_store import StoreOperation
 
@@ -19,16 +19,17 @@ if TYPE_CHECKING:
     from swarmbus.cli.framework.command_context import Context
 
 
-def _add_push_arguments(parser: CommandParser) -> None:
-    parser.add_argument("image", metavar="IMAGE", help="name of an image in the local Docker engine")
-    parser.add_argument(
+@declare_command(
+    "push",
+    "upload a locally built image to the nodes that need it, and print its name in the cluster",
+    argument("image", metavar="IMAGE", help="name of an image in the local Docker engine"),
+    argument(
         "--stack",
         metavar="STACK",
         help="store the image for this stack, so that the stack's users can run it (default for an operator: their "
         "only stack, or the image's name if they aren't limited to stacks)",
-    )
-
-
+    ),
+)
 async def _push_image(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.operations.images.push import choose_push_stack, push_image  # noqa: PLC0415 - image store tasks don't need it
 
@@ -56,16 +57,20 @@ def _execute_server(flags: argparse.Namespace) -> NoReturn:
     os.execv(sys.executable, (sys.executable, "-P", "-m", "swarmbus.addons.images", *ports))  # noqa: S606 - no shell is needed
 
 
+@declare_command("take", "store an image that docker save writes to standard input", needs_node=False, is_internal=True)
 async def _load_image_archive(context: Context, _: argparse.Namespace) -> None:
     from swarmbus.addons.images.archive import load_archive  # noqa: PLC0415 - loaded only for this subcommand
 
     context.output.print_line(load_archive(store_for_task(Path.cwd()), sys.stdin.buffer))
 
 
-def _add_image_id_argument(parser: CommandParser) -> None:
-    parser.add_argument("image", metavar="ID", help="image ID in the container engine")
-
-
+@declare_command(
+    "held",
+    "print an image's digest if this node has the whole image, then all stored blob digests",
+    argument("image", metavar="ID", help="image ID in the container engine"),
+    needs_node=False,
+    is_internal=True,
+)
 async def _find_stored_image(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.images.archive import find_image  # noqa: PLC0415 - loaded only for this subcommand
 
@@ -76,11 +81,14 @@ async def _find_stored_image(context: Context, flags: argparse.Namespace) -> Non
         context.output.print_line(digest)
 
 
-def _add_fetch_arguments(parser: CommandParser) -> None:
-    parser.add_argument("others", type=int, metavar="PORT", help="port on 127.0.0.1 for requests to other nodes")
-    parser.add_argument("digest", metavar="DIGEST", help="digest of an image's manifest")
-
-
+@declare_command(
+    "fetch",
+    "download an image from other nodes",
+    argument("others", type=int, metavar="PORT", help="port on 127.0.0.1 for requests to other nodes"),
+    argument("digest", metavar="DIGEST", help="digest of an image's manifest"),
+    needs_node=False,
+    is_internal=True,
+)
 async def _fetch_image_from_peers(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.images.peer_downloads import PeerBlobDownloader  # noqa: PLC0415 - loaded only for this subcommand
 
@@ -89,13 +97,16 @@ async def _fetch_image_from_peers(context: Context, flags: argparse.Namespace) -
     PeerBlobDownloader(store, flags.others, context.clock, Random()).download_image(flags.digest)
 
 
-def _add_stack_store_arguments(parser: CommandParser) -> None:
-    parser.add_argument("operation", metavar="OPERATION", help=f"one of {', '.join(StoreOperation)}")
-    parser.add_argument("stack", metavar="STACK", help="stack that the image belongs to")
-    parser.add_argument("digest", metavar="DIGEST", nargs="?", default="", help="image ID or digest of a manifest")
-    parser.add_argument("--shared-with", metavar="PATTERN", default="", help="stacks that share one size limit")
-
-
+@declare_command(
+    "stack-store",
+    "read or write a stack's images on this node",
+    argument("operation", metavar="OPERATION", help=f"one of {', '.join(StoreOperation)}"),
+    argument("stack", metavar="STACK", help="stack that the image belongs to"),
+    argument("digest", metavar="DIGEST", nargs="?", default="", help="image ID or digest of a manifest"),
+    argument("--shared-with", metavar="PATTERN", default="", help="stacks that share one size limit"),
+    needs_node=False,
+    is_internal=True,
+)
 async def _run_stack_store_operation(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.addons.images.stack_commands import run_store_operation  # noqa: PLC0415 - loaded only for this subcommand
 
@@ -105,12 +116,7 @@ async def _run_stack_store_operation(context: Context, flags: argparse.Namespace
 
 
 COMMANDS = (
-    Command(
-        name="push",
-        summary="upload a locally built image to the nodes that need it, and print its name in the cluster",
-        arguments=_add_push_arguments,
-        run=_push_image,
-    ),
+    _push_image,
     Command(
         name="serve",
         summary="run a node's image store",
@@ -120,29 +126,9 @@ COMMANDS = (
         needs_node=False,
         is_internal=True,
     ),
-    Command(
-        name="held",
-        summary="print an image's digest if this node has the whole image, then all stored blob digests",
-        arguments=_add_image_id_argument,
-        run=_find_stored_image,
-        needs_node=False,
-        is_internal=True,
-    ),
-    Command(
-        name="fetch",
-        summary="download an image from other nodes",
-        arguments=_add_fetch_arguments,
-        run=_fetch_image_from_peers,
-        needs_node=False,
-        is_internal=True,
-    ),
-    Command(
-        name="take",
-        summary="store an image that docker save writes to standard input",
-        run=_load_image_archive,
-        needs_node=False,
-        is_internal=True,
-    ),
+    _find_stored_image,
+    _fetch_image_from_peers,
+    _load_image_archive,
     Command(
         name="serve-stacks",
         summary="run a node's store for the images of stacks",
@@ -152,12 +138,5 @@ COMMANDS = (
         needs_node=False,
         is_internal=True,
     ),
-    Command(
-        name="stack-store",
-        summary="read or write a stack's images on this node",
-        arguments=_add_stack_store_arguments,
-        run=_run_stack_store_operation,
-        needs_node=False,
-        is_internal=True,
-    ),
+    _run_stack_store_operation,
 )

@@ -12,9 +12,15 @@ from swarmbus.cli.formatting.filters import list_name_suffixes
 from swarmbus.cli.formatting.inspect_views import Field, format_field_lines
 from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_repeatable_flag
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_boolean_flag,
+    argument,
+    boolean_flag,
+    repeatable_flag,
+)
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands
 from swarmbus.client.network_attachments import attached
 from swarmbus.kit.errors import NotFound
@@ -31,57 +37,52 @@ from swarmbus.kit.model.validation.validate import validate_network_spec
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-def _add_create_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", nargs="?", default="", metavar="NAME", help="name of the network")
-    parser.add_argument(
-        "--name", dest="name_flag", metavar="NAME", help="name of the network (alternative to the NAME argument)"
-    )
-    parser.add_argument(
+@declare_command(
+    "create",
+    "create a network",
+    argument("name", nargs="?", default="", metavar="NAME", help="name of the network"),
+    argument("--name", dest="name_flag", metavar="NAME", help="name of the network (alternative to the NAME argument)"),
+    argument(
         "-d",
         "--driver",
         default="",
         metavar="DRIVER",
         help="network driver: 'overlay' connects tasks on all nodes, and 'bridge' (default) connects only "
         "tasks on the same node",
-    )
-    add_repeatable_flag(parser, "--subnet", metavar="RANGE", help="subnet, such as 10.1.0.0/24")
-    add_repeatable_flag(parser, "--gateway", metavar="ADDRESS", help="gateway IP address for a subnet")
-    add_repeatable_flag(
-        parser, "--ip-range", metavar="RANGE", help="allocate task addresses from this part of a subnet"
-    )
-    add_repeatable_flag(
-        parser,
+    ),
+    repeatable_flag("--subnet", metavar="RANGE", help="subnet, such as 10.1.0.0/24"),
+    repeatable_flag("--gateway", metavar="ADDRESS", help="gateway IP address for a subnet"),
+    repeatable_flag("--ip-range", metavar="RANGE", help="allocate task addresses from this part of a subnet"),
+    repeatable_flag(
         "--aux-address",
         metavar="NAME=ADDRESS",
         help="reserve an address for something outside the cluster, so that no task gets it",
-    )
-    parser.add_argument(
+    ),
+    argument(
         "--ipam-driver",
         default="",
         metavar="DRIVER",
         help="IP address management (IPAM) driver; only 'default' is supported",
-    )
-    add_repeatable_flag(
-        parser, "--ipam-opt", metavar="KEY=VALUE", help="IP address management (IPAM) driver option (not supported)"
-    )
-    parser.add_argument(
+    ),
+    repeatable_flag(
+        "--ipam-opt", metavar="KEY=VALUE", help="IP address management (IPAM) driver option (not supported)"
+    ),
+    argument(
         "--config-from",
         default="",
         metavar="NETWORK",
         help="copy the driver, options, and settings of another network, except its subnets; flags take precedence",
-    )
-    add_repeatable_flag(parser, "-o", "--opt", metavar="KEY=VALUE", help="network driver option")
-    add_repeatable_flag(parser, "-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)")
-    add_boolean_flag(parser, "--internal", help="block access to external networks")
-    add_boolean_flag(parser, "--attachable", help="allow standalone containers to attach with docker run --network")
-    add_boolean_flag(parser, "--ipv6", help="enable IPv6 (requires an IPv6 --subnet)")
-    add_boolean_flag(
-        parser,
-        "--ingress",
-        help="create the ingress network, which carries traffic for published ports (one per cluster)",
-    )
-
-
+    ),
+    repeatable_flag("-o", "--opt", metavar="KEY=VALUE", help="network driver option"),
+    repeatable_flag("-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)"),
+    boolean_flag("--internal", help="block access to external networks"),
+    boolean_flag("--attachable", help="allow standalone containers to attach with docker run --network"),
+    boolean_flag("--ipv6", help="enable IPv6 (requires an IPv6 --subnet)"),
+    boolean_flag(
+        "--ingress", help="create the ingress network, which carries traffic for published ports (one per cluster)"
+    ),
+    usage="NAME",
+)
 async def _create_network(context: Context, flags: argparse.Namespace) -> None:
     spec = build_network_spec(flags)
     if flags.config_from:
@@ -265,9 +266,7 @@ NETWORK = ObjectTypeCommands[Network](
     },
 )
 COMMANDS = (
-    Command(
-        name="create", summary="create a network", arguments=_add_create_arguments, run=_create_network, usage="NAME"
-    ),
+    _create_network,
     NETWORK.build_list_command(),
     replace(NETWORK.build_inspect_command("show a network and its addresses"), run=_inspect_network),
     replace(

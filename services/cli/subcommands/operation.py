@@ -6,8 +6,8 @@ import argparse
 
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_json_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import CommandParser, add_json_flag, argument
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.stored_operations import OperationState
 from swarmbus.kit.model.syntax.time_format import format_age
@@ -15,6 +15,7 @@ from swarmbus.operations.context import fetch_cluster_time
 from swarmbus.operations.stored.submission import follow_operation
 
 
+@declare_command("ls", "list active and recent operations", add_json_flag, aliases=("list",))
 async def _list_operations(context: Context, flags: argparse.Namespace) -> None:
     operations = await context.client.operations.list()
     if flags.json:
@@ -33,6 +34,7 @@ def _add_reference(parser: CommandParser) -> None:
     parser.add_argument("ref", metavar="ID", help="ID or ID prefix of the operation")
 
 
+@declare_command("wait", "follow an operation, and print its outcome", _add_reference)
 async def _wait_for_operation(context: Context, flags: argparse.Namespace) -> None:
     operation = (await context.client.operations.follow(flags.ref)).operation
     if operation.is_run_by_client and operation.state.is_active:
@@ -41,13 +43,14 @@ async def _wait_for_operation(context: Context, flags: argparse.Namespace) -> No
     context.output.print_line(f"the {operation.scope.title} succeeded")
 
 
-def _add_cancel_arguments(parser: CommandParser) -> None:
-    _add_reference(parser)
-    parser.add_argument(
+@declare_command(
+    "cancel",
+    "undo an operation, or dismiss its failure",
+    _add_reference,
+    argument(
         "--force", action="store_true", help="stop the operation without undoing it, which can leave a service stopped"
-    )
-
-
+    ),
+)
 async def _cancel_operation(context: Context, flags: argparse.Namespace) -> None:
     await context.client.operations.cancel(flags.ref, force=flags.force)
     operation = (await context.client.operations.follow(flags.ref)).operation
@@ -57,23 +60,7 @@ async def _cancel_operation(context: Context, flags: argparse.Namespace) -> None
 
 
 COMMANDS = (
-    Command(
-        name="ls",
-        summary="list active and recent operations",
-        arguments=add_json_flag,
-        run=_list_operations,
-        aliases=("list",),
-    ),
-    Command(
-        name="wait",
-        summary="follow an operation, and print its outcome",
-        arguments=_add_reference,
-        run=_wait_for_operation,
-    ),
-    Command(
-        name="cancel",
-        summary="undo an operation, or dismiss its failure",
-        arguments=_add_cancel_arguments,
-        run=_cancel_operation,
-    ),
+    _list_operations,
+    _wait_for_operation,
+    _cancel_operation,
 )

@@ -11,9 +11,9 @@ from msgspec.structs import asdict, replace
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import TableCell, TextStyle
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_json_flag
+from swarmbus.cli.framework.parser import CommandParser, add_json_flag, argument
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.quotas import RESOURCES, QuotaLimits, QuotaStatus, format_amount
@@ -83,11 +83,13 @@ def _iter_limited_resources(quota: QuotaStatus) -> Iterator[tuple[str, int, int]
             yield resource, getattr(quota.usage, resource), limit
 
 
-def _add_list_arguments(parser: CommandParser) -> None:
-    parser.add_argument("stack", nargs="?", metavar="STACK", help="list only the quotas that apply to this stack")
-    add_json_flag(parser)
-
-
+@declare_command(
+    "ls",
+    "list quotas and their usage",
+    argument("stack", nargs="?", metavar="STACK", help="list only the quotas that apply to this stack"),
+    add_json_flag,
+    aliases=("list",),
+)
 async def _list_quotas(context: Context, flags: argparse.Namespace) -> None:
     found = await context.client.quotas.list()
     quotas = tuple(each for each in found if flags.stack is None or matches_any_stack(flags.stack, (each.stack,)))
@@ -106,10 +108,12 @@ async def _list_quotas(context: Context, flags: argparse.Namespace) -> None:
             context.output.print_to_stderr(f"note: stopping tasks in {quota.stack}: {quota.stopping_tasks}")
 
 
-def _add_remove_arguments(parser: CommandParser) -> None:
-    parser.add_argument("stacks", nargs="+", metavar="STACK", help="the stack name or pattern of a quota")
-
-
+@declare_command(
+    "rm",
+    "remove quotas",
+    argument("stacks", nargs="+", metavar="STACK", help="the stack name or pattern of a quota"),
+    aliases=("remove",),
+)
 async def _remove_quotas(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     async def remove_quota(stack: str) -> None:
         await context.client.quotas.remove(stack)
@@ -120,14 +124,6 @@ async def _remove_quotas(context: Context, flags: argparse.Namespace) -> Command
 
 COMMANDS = (
     Command(name="set", summary="create a quota or change its limits", arguments=_add_set_arguments, run=_set_quota),
-    Command(
-        name="ls",
-        summary="list quotas and their usage",
-        arguments=_add_list_arguments,
-        run=_list_quotas,
-        aliases=("list",),
-    ),
-    Command(
-        name="rm", summary="remove quotas", arguments=_add_remove_arguments, run=_remove_quotas, aliases=("remove",)
-    ),
+    _list_quotas,
+    _remove_quotas,
 )

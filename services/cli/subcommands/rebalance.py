@@ -9,7 +9,7 @@ from contextlib import aclosing
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
@@ -42,6 +42,7 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.declare_ignored("--delay", with_flag="--dry-run")
 
 
+@declare_command("rebalance", "move running tasks to balance the nodes", _add_arguments)
 async def _rebalance_tasks(context: Context, flags: argparse.Namespace) -> None:
     if flags.json and not flags.dry_run:
         raise UsageError("--json is supported only for a rebalance plan", "add --dry-run")
@@ -97,11 +98,4 @@ def _build_move_row(move: Move) -> tuple[str, ...]:
     return move.service_name, str(move.slot), move.source_name, move.target_name
 
 
-COMMANDS = (
-    Command(
-        name="rebalance",
-        summary="move running tasks to balance the nodes",
-        arguments=_add_arguments,
-        run=_rebalance_tasks,
-    ),
-)
+COMMANDS = (_rebalance_tasks,)

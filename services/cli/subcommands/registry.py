@@ -8,8 +8,14 @@ from getpass import getpass
 
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_json_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_json_flag,
+    argument,
+    boolean_flag,
+)
 from swarmbus.kit.model.security.stored_logins import AUTH_BYTES_MAX, parse_registry
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.text_files import decode_text, read_stream
@@ -18,14 +24,6 @@ from swarmbus.kit.runtime.text_files import decode_text, read_stream
 def _add_scope_arguments(parser: CommandParser) -> None:
     parser.add_argument("server", nargs="?", metavar="SERVER", help="registry's host and port (default: Docker Hub)")
     parser.add_argument("--stack", metavar="STACK", help="stack that uses the login (default: the whole cluster)")
-
-
-def _add_login_arguments(parser: CommandParser) -> None:
-    _add_scope_arguments(parser)
-    parser.add_argument("-u", "--username", metavar="NAME", help="username (default: prompt for it)")
-    parser.add_argument("-p", "--password", metavar="TEXT", help="password or access token (default: prompt for it)")
-    add_boolean_flag(parser, "--password-stdin", help="read the password or access token from standard input")
-    add_boolean_flag(parser, "--force", help="replace a stored login even if the new one can't be checked")
 
 
 def _parse_scope(flags: argparse.Namespace) -> tuple[str, str, str]:
@@ -74,6 +72,15 @@ def _read_piped_password() -> str:
     return password
 
 
+@declare_command(
+    "login",
+    "check a registry login, and store it for the cluster or a stack",
+    _add_scope_arguments,
+    argument("-u", "--username", metavar="NAME", help="username (default: prompt for it)"),
+    argument("-p", "--password", metavar="TEXT", help="password or access token (default: prompt for it)"),
+    boolean_flag("--password-stdin", help="read the password or access token from standard input"),
+    boolean_flag("--force", help="replace a stored login even if the new one can't be checked"),
+)
 async def _log_in(context: Context, flags: argparse.Namespace) -> None:
     registry, stack, owner = _parse_scope(flags)
     result = await context.client.registries.login(
@@ -84,17 +91,20 @@ async def _log_in(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_line(f"stored the {'unchecked ' if result.problem else ''}login to {registry} for {owner}")
 
 
+@declare_command("logout", "remove a registry login", _add_scope_arguments)
 async def _log_out(context: Context, flags: argparse.Namespace) -> None:
     registry, stack, owner = _parse_scope(flags)
     await context.client.registries.logout(registry, stack=stack)
     context.output.print_line(f"removed the login to {registry} for {owner}")
 
 
-def _add_list_arguments(parser: CommandParser) -> None:
-    parser.add_argument("--stack", metavar="STACK", help="list only the logins that this stack can use")
-    add_json_flag(parser)
-
-
+@declare_command(
+    "ls",
+    "list registry logins",
+    argument("--stack", metavar="STACK", help="list only the logins that this stack can use"),
+    add_json_flag,
+    aliases=("list",),
+)
 async def _list_logins(context: Context, flags: argparse.Namespace) -> None:
     found = await context.client.registries.list()
     logins = tuple(each for each in found if flags.stack is None or each.stack in {"", flags.stack})
@@ -106,14 +116,7 @@ async def _list_logins(context: Context, flags: argparse.Namespace) -> None:
 
 
 COMMANDS = (
-    Command(
-        name="login",
-        summary="check a registry login, and store it for the cluster or a stack",
-        arguments=_add_login_arguments,
-        run=_log_in,
-    ),
-    Command(name="logout", summary="remove a registry login", arguments=_add_scope_arguments, run=_log_out),
-    Command(
-        name="ls", summary="list registry logins", arguments=_add_list_arguments, run=_list_logins, aliases=("list",)
-    ),
+    _log_in,
+    _log_out,
+    _list_logins,
 )

@@ -12,7 +12,7 @@ from swarmbus.cli.formatting import filters, tables
 from swarmbus.cli.formatting.listing import print_object_details, show_list, show_list_with_issues
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
-from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode, declare_command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
@@ -23,6 +23,8 @@ from swarmbus.cli.framework.parser import (
     add_inspect_flags,
     add_no_resolve_flag,
     add_repeatable_flag,
+    argument,
+    boolean_flag,
 )
 from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.kit.errors import NotFound, SwarmError
@@ -148,12 +150,6 @@ def _add_wait_arguments(parser: CommandParser) -> None:
     add_convergence_wait_flags(parser)
 
 
-def _add_rollback_arguments(parser: CommandParser) -> None:
-    add_restore_volumes_flag(parser)
-    _add_drop_settings_flag(parser)
-    _add_wait_arguments(parser)
-
-
 async def _start_rollback(
     context: Context, before: Service, *, restore_volumes: bool = False, drop_settings: bool
 ) -> Service:
@@ -174,6 +170,13 @@ async def _start_rollback(
     return service
 
 
+@declare_command(
+    "rollback",
+    "undo the last update of one service; for a stack, use `stack rollback`",
+    add_restore_volumes_flag,
+    _add_drop_settings_flag,
+    _add_wait_arguments,
+)
 async def _roll_back_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
 
@@ -185,11 +188,12 @@ async def _roll_back_service(context: Context, flags: argparse.Namespace) -> Com
     return await waiting.report_change_and_wait(context, service, wait_options, rollback=True)
 
 
-def _add_promote_arguments(parser: CommandParser) -> None:
-    add_boolean_flag(parser, "--full", help="skip all remaining canary steps, and replace the old tasks")
-    _add_wait_arguments(parser)
-
-
+@declare_command(
+    "promote",
+    "advance a canary release to its next step and wait",
+    boolean_flag("--full", help="skip all remaining canary steps, and replace the old tasks"),
+    _add_wait_arguments,
+)
 async def _promote_canary(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
 
@@ -198,6 +202,7 @@ async def _promote_canary(context: Context, flags: argparse.Namespace) -> Comman
     return await waiting.report_change_and_wait(context, service, wait_options)
 
 
+@declare_command("abort", "roll back an update that is in progress and wait", _add_wait_arguments)
 async def _abort_update(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
 
@@ -219,11 +224,7 @@ async def print_services(context: Context, services: tuple[Service, ...], flags:
     await show_list_with_issues(context, flags, services, tables.SERVICE_HEADER, rows)
 
 
-def _add_ps_arguments(parser: CommandParser) -> None:
-    _add_services_argument(parser)
-    filters.add_task_list_flags(parser)
-
-
+@declare_command("ps", "list the tasks of services", _add_services_argument, filters.add_task_list_flags)
 async def _list_service_tasks(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     services: list[Service] = []
     outcome = CommandExitCode.OK
@@ -291,6 +292,7 @@ def _add_inspect_arguments(parser: CommandParser) -> None:
     add_no_resolve_flag(parser)
 
 
+@declare_command("inspect", "show a service and its tasks", _add_inspect_arguments)
 async def _inspect_service(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.cli.formatting.inspect_views import format_service_details  # noqa: PLC0415 - slow to import
 
@@ -305,17 +307,18 @@ async def _inspect_service(context: Context, flags: argparse.Namespace) -> None:
         await print_tasks(context, [service], listed, flags)
 
 
-def _add_scale_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
+@declare_command(
+    "scale",
+    "set the number or range of replicas of services",
+    argument(
         "scales",
         nargs="+",
         metavar="SERVICE=REPLICAS",
         help="service name and its number of replicas, which pins an autoscaled service; or a range such as 2..10; "
         "or auto to resume autoscaling",
-    )
-    add_convergence_wait_flags(parser)
-
-
+    ),
+    add_convergence_wait_flags,
+)
 async def _scale_services(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
     from swarmbus.operations.scaling import scale_service  # noqa: PLC0415 - slow to import
@@ -454,10 +457,12 @@ async def _remove_services(context: Context, flags: argparse.Namespace) -> Comma
     return await context.apply_to_each(flags.services, context.client.services.remove)
 
 
+@declare_command("pause", "pause service updates", _add_services_argument)
 async def _pause_service_updates(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     return await context.apply_to_each(flags.services, context.client.services.pause)
 
 
+@declare_command("resume", "resume paused updates", _add_services_argument)
 async def _resume_service_updates(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     return await context.apply_to_each(flags.services, context.client.services.resume)
 
@@ -478,10 +483,8 @@ COMMANDS = (
         run=_list_services,
         aliases=("list",),
     ),
-    Command(name="ps", summary="list the tasks of services", arguments=_add_ps_arguments, run=_list_service_tasks),
-    Command(
-        name="inspect", summary="show a service and its tasks", arguments=_add_inspect_arguments, run=_inspect_service
-    ),
+    _list_service_tasks,
+    _inspect_service,
     Command(
         name="update",
         summary="update a service and wait until it converges",
@@ -490,36 +493,12 @@ COMMANDS = (
         tail=TrailingArgumentsMode.DASHED,
         usage="SERVICE [-- COMMAND…]",
     ),
-    Command(
-        name="rollback",
-        summary="undo the last update of one service; for a stack, use `stack rollback`",
-        arguments=_add_rollback_arguments,
-        run=_roll_back_service,
-    ),
-    Command(
-        name="promote",
-        summary="advance a canary release to its next step and wait",
-        arguments=_add_promote_arguments,
-        run=_promote_canary,
-    ),
-    Command(
-        name="abort",
-        summary="roll back an update that is in progress and wait",
-        arguments=_add_wait_arguments,
-        run=_abort_update,
-    ),
-    Command(
-        name="pause", summary="pause service updates", arguments=_add_services_argument, run=_pause_service_updates
-    ),
-    Command(
-        name="resume", summary="resume paused updates", arguments=_add_services_argument, run=_resume_service_updates
-    ),
-    Command(
-        name="scale",
-        summary="set the number or range of replicas of services",
-        arguments=_add_scale_arguments,
-        run=_scale_services,
-    ),
+    _roll_back_service,
+    _promote_canary,
+    _abort_update,
+    _pause_service_updates,
+    _resume_service_updates,
+    _scale_services,
     Command(
         name="logs",
         summary="show task logs",

@@ -16,8 +16,8 @@ from swarmbus import VERSION
 from swarmbus.cli.formatting.json_view import to_json_value
 from swarmbus.cli.formatting.redaction import redact_secrets
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import argument
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import Filters
 
@@ -25,16 +25,17 @@ WHY_MAX = 50
 """The maximum number of services to run ``why`` for. Only services with missing tasks are included."""
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
+@declare_command(
+    "support-bundle",
+    "collect cluster diagnostics into one file, without secrets",
+    argument(
         "file",
         nargs="?",
         default="swarmbus-support.tar.gz",
         metavar="FILE",
         help="output file (default swarmbus-support.tar.gz)",
-    )
-
-
+    ),
+)
 async def _create_support_bundle(context: Context, flags: argparse.Namespace) -> None:
     parts = await _collect_diagnostics(context)
     _write_bundle_file(Path(flags.file), build_bundle_archive(parts, context.clock.wall()))
@@ -104,11 +105,4 @@ def build_bundle_archive(parts: dict[str, Any], now: float) -> bytes:
     return archive.getvalue()
 
 
-COMMANDS = (
-    Command(
-        name="support-bundle",
-        summary="collect cluster diagnostics into one file, without secrets",
-        arguments=_add_arguments,
-        run=_create_support_bundle,
-    ),
-)
+COMMANDS = (_create_support_bundle,)

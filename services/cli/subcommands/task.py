@@ -8,9 +8,15 @@ from swarmbus.cli.formatting.filters import add_task_list_flags
 from swarmbus.cli.formatting.inspect_views import format_task_details
 from swarmbus.cli.formatting.listing import print_object_details
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_format_flags, add_no_resolve_flag
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_boolean_flag,
+    add_format_flags,
+    add_no_resolve_flag,
+    argument,
+)
 from swarmbus.cli.subcommands.service import print_tasks
 from swarmbus.kit.model.states import TaskState
 
@@ -30,12 +36,13 @@ async def _list_tasks(context: Context, flags: argparse.Namespace) -> None:
     await print_tasks(context, services, tuple(tasks), flags)
 
 
-def _add_inspect_arguments(parser: CommandParser) -> None:
-    parser.add_argument("task", metavar="TASK", help="task ID or ID prefix")
-    add_format_flags(parser)
-    add_no_resolve_flag(parser)
-
-
+@declare_command(
+    "inspect",
+    "show a task",
+    argument("task", metavar="TASK", help="task ID or ID prefix"),
+    add_format_flags,
+    add_no_resolve_flag,
+)
 async def _inspect_task(context: Context, flags: argparse.Namespace) -> None:
     reply = await context.client.tasks.get(flags.task)
     name: str = reply.task.service_id
@@ -45,22 +52,18 @@ async def _inspect_task(context: Context, flags: argparse.Namespace) -> None:
     print_object_details(context, flags, reply, lambda: format_task_details(reply, service_name=name, nodes=nodes))
 
 
-def _add_remove_arguments(parser: CommandParser) -> None:
-    parser.add_argument("tasks", nargs="+", metavar="TASK", help="task ID or ID prefix")
-
-
+@declare_command(
+    "rm",
+    "delete tasks immediately; their services start replacements",
+    argument("tasks", nargs="+", metavar="TASK", help="task ID or ID prefix"),
+    aliases=("remove",),
+)
 async def _remove_tasks(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     return await context.apply_to_each(flags.tasks, context.client.tasks.remove)
 
 
 COMMANDS = (
     Command(name="ls", summary="list tasks", arguments=_add_list_arguments, run=_list_tasks, aliases=("list",)),
-    Command(name="inspect", summary="show a task", arguments=_add_inspect_arguments, run=_inspect_task),
-    Command(
-        name="rm",
-        summary="delete tasks immediately; their services start replacements",
-        arguments=_add_remove_arguments,
-        run=_remove_tasks,
-        aliases=("remove",),
-    ),
+    _inspect_task,
+    _remove_tasks,
 )

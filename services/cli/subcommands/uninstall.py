@@ -8,8 +8,12 @@ import asyncio
 import msgspec
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import (
+    UsageError,
+    argument,
+    boolean_flag,
+)
 from swarmbus.cli.framework.saved_contexts import SavedContexts
 from swarmbus.operations.ssh.addresses import SSH
 
@@ -24,19 +28,19 @@ class _UninstallResult(msgspec.Struct, frozen=True, kw_only=True):
     docker_volumes: list[str]
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
+@declare_command(
+    "uninstall",
+    "remove a host from its cluster, and uninstall swarmbus from it",
+    argument(
         "machine", nargs="?", metavar="[USER@]HOST", help="host to log in to with ssh; append :PORT for another port"
-    )
-    add_boolean_flag(parser, "--local", help="uninstall from this host instead of a remote one")
-    add_boolean_flag(
-        parser, "--destroy-cluster", help="if the host is the last manager, permanently delete the cluster"
-    )
-    add_boolean_flag(parser, "--force", help="stop a worker's tasks immediately, and abandon its pinned volumes")
-    add_boolean_flag(parser, "--volumes", help="also delete the volumes in the state directory, but not Docker's")
-    parser.add_argument("--state-dir", metavar="DIR", help="state directory of the node (default: the unit's setting)")
-
-
+    ),
+    boolean_flag("--local", help="uninstall from this host instead of a remote one"),
+    boolean_flag("--destroy-cluster", help="if the host is the last manager, permanently delete the cluster"),
+    boolean_flag("--force", help="stop a worker's tasks immediately, and abandon its pinned volumes"),
+    boolean_flag("--volumes", help="also delete the volumes in the state directory, but not Docker's"),
+    argument("--state-dir", metavar="DIR", help="state directory of the node (default: the unit's setting)"),
+    needs_node=False,
+)
 async def _uninstall_host(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.operations.provision import remote_install, remote_uninstall  # noqa: PLC0415 - keeps --help fast
     from swarmbus.operations.provision.remote_host import RemoteHost  # noqa: PLC0415
@@ -75,12 +79,4 @@ async def _uninstall_host(context: Context, flags: argparse.Namespace) -> None:
                 report(f"removed the context {name}")
 
 
-COMMANDS = (
-    Command(
-        name="uninstall",
-        summary="remove a host from its cluster, and uninstall swarmbus from it",
-        arguments=_add_arguments,
-        run=_uninstall_host,
-        needs_node=False,
-    ),
-)
+COMMANDS = (_uninstall_host,)

@@ -12,13 +12,14 @@ from pathlib import Path
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import TableCell, TextStyle
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
     add_json_flag,
     add_repeatable_flag,
+    argument,
 )
 from swarmbus.client.credential import Credential, describe_permissions, encode_credential, save_credential
 from swarmbus.kit.errors import InvalidArgument, SwarmError
@@ -40,11 +41,6 @@ def _add_create_arguments(parser: CommandParser) -> None:
 def _add_update_arguments(parser: CommandParser) -> None:
     _add_permission_arguments(parser, is_role_required=False)
     parser.add_argument("--all-stacks", action="store_true", help="remove the user's restriction to stacks")
-
-
-def _add_renew_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the user")
-    _add_credential_arguments(parser)
 
 
 def _add_permission_arguments(parser: CommandParser, *, is_role_required: bool) -> None:
@@ -91,6 +87,7 @@ def check_writable(file: Path) -> None:
         raise InvalidArgument.at("--output", "is a directory", str(file))
 
 
+@declare_command("create", "create a user and print their credential", _add_create_arguments)
 async def _create_user(context: Context, flags: argparse.Namespace) -> None:
     create = partial(context.client.users.create, flags.name, UserRole(flags.role), stacks=flags.stack)
     await _issue_credential(context, flags, lambda ttl_s: create(ttl_s=ttl_s))
@@ -109,11 +106,18 @@ async def _warn_about_unshared_apps(context: Context, name: str, role: UserRole,
                 )
 
 
+@declare_command(
+    "renew",
+    "replace a user's credential, and end their sessions",
+    argument("name", metavar="NAME", help="name of the user"),
+    _add_credential_arguments,
+)
 async def _renew_user(context: Context, flags: argparse.Namespace) -> None:
     await _issue_credential(context, flags, lambda ttl_s: context.client.users.renew(flags.name, ttl_s=ttl_s))
     context.output.print_to_stderr(f"The previous credential and all dashboard sessions of {flags.name} are revoked.")
 
 
+@declare_command("update", "change a user's role, or replace their stacks", _add_update_arguments)
 async def _update_user(context: Context, flags: argparse.Namespace) -> None:
     if flags.stack and flags.all_stacks:
         raise UsageError("--stack and --all-stacks cannot be used together")
@@ -146,6 +150,7 @@ async def _issue_credential(
     )
 
 
+@declare_command("ls", "list users", add_json_flag, aliases=("list",))
 async def _list_users(context: Context, flags: argparse.Namespace) -> None:
     users = await context.client.users.list()
     if flags.json:
@@ -177,39 +182,20 @@ def _format_time_until_expiry(user: User, now: float) -> TableCell:
     return TableCell(format_age(user.ends_at - now)) if now < user.ends_at else TableCell("expired", TextStyle.BAD)
 
 
-def _add_remove_arguments(parser: CommandParser) -> None:
-    parser.add_argument("names", nargs="+", metavar="NAME", help="name of a user")
-
-
+@declare_command(
+    "rm",
+    "remove users and revoke their access immediately",
+    argument("names", nargs="+", metavar="NAME", help="name of a user"),
+    aliases=("remove",),
+)
 async def _remove_users(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     return await context.apply_to_each(flags.names, context.client.users.remove)
 
 
 COMMANDS = (
-    Command(
-        name="create",
-        summary="create a user and print their credential",
-        arguments=_add_create_arguments,
-        run=_create_user,
-    ),
-    Command(name="ls", summary="list users", arguments=add_json_flag, run=_list_users, aliases=("list",)),
-    Command(
-        name="update",
-        summary="change a user's role, or replace their stacks",
-        arguments=_add_update_arguments,
-        run=_update_user,
-    ),
-    Command(
-        name="renew",
-        summary="replace a user's credential, and end their sessions",
-        arguments=_add_renew_arguments,
-        run=_renew_user,
-    ),
-    Command(
-        name="rm",
-        summary="remove users and revoke their access immediately",
-        arguments=_add_remove_arguments,
-        run=_remove_users,
-        aliases=("remove",),
-    ),
+    _create_user,
+    _list_users,
+    _update_user,
+    _renew_user,
+    _remove_users,
 )

@@ -10,8 +10,12 @@ from swarmbus import VERSION
 from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_boolean_flag,
+    add_json_flag,
+)
 from swarmbus.cli.framework.saved_contexts import RemoteCluster, find_selected_cluster
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import SwarmError
@@ -39,6 +43,7 @@ def _connect(context: Context, remote: RemoteCluster | None, *, is_optional: boo
             yield Client(socket)
 
 
+@declare_command("version", "show the swarmctl and node versions", _add_arguments, needs_node=False)
 async def _show_versions(context: Context, flags: argparse.Namespace) -> None:
     """Show the client's version, and the node's if it is reachable."""
     node: VersionReply | None = None
@@ -62,12 +67,4 @@ async def _show_versions(context: Context, flags: argparse.Namespace) -> None:
         raise node_error
 
 
-COMMANDS = (
-    Command(
-        name="version",
-        summary="show the swarmctl and node versions",
-        arguments=_add_arguments,
-        run=_show_versions,
-        needs_node=False,
-    ),
-)
+COMMANDS = (_show_versions,)

@@ -18,9 +18,9 @@ from swarmbus.cli.formatting.filters import apply_filters, make_list_flags_adder
 from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, argument, boolean_flag
 from swarmbus.cli.subcommands import local_volumes
 from swarmbus.cli.subcommands.cluster_volumes import (
     VOLUME,
@@ -48,6 +48,9 @@ def _add_list_arguments(parser: CommandParser) -> None:
     parser.declare_ignored("--cluster", with_flag="--local")
 
 
+@declare_command(
+    "ls", "list volumes, where they are stored or pinned, and what uses them", _add_list_arguments, aliases=("list",)
+)
 async def _list_volumes(context: Context, flags: argparse.Namespace) -> None:
     is_for_scripts = bool(flags.json or flags.format or flags.quiet)
     if flags.local:
@@ -106,11 +109,12 @@ def _print_local_volumes(
     show_list(context, flags, found.entries, local_volumes.LOCAL_HEADER, rows)
 
 
-def _add_inspect_arguments(parser: CommandParser) -> None:
-    VOLUME.add_inspect_arguments(parser)
-    parser.add_argument("--node", metavar="NODE", help="node to use, if several have a volume with this name")
-
-
+@declare_command(
+    "inspect",
+    "show a volume",
+    VOLUME.add_inspect_arguments,
+    argument("--node", metavar="NODE", help="node to use, if several have a volume with this name"),
+)
 async def _inspect_volume(context: Context, flags: argparse.Namespace) -> None:
     if flags.node is None:
         try:
@@ -195,12 +199,13 @@ async def _confirm_removal(context: Context, name: str, node: str) -> LocalVolum
     return entry if context.confirm(question, "volume rm", "permanently deletes data") else None
 
 
-def _add_pin_arguments(parser: CommandParser) -> None:
-    parser.add_argument("ref", metavar="VOLUME", help="name of the volume")
-    parser.add_argument("node", metavar="NODE", help="node whose copy of the volume to use")
-    add_boolean_flag(parser, "-f", "--force", help="start with an empty volume if the node has no copy")
-
-
+@declare_command(
+    "pin",
+    "pin a volume to one node, so that its tasks run there and use that copy",
+    argument("ref", metavar="VOLUME", help="name of the volume"),
+    argument("node", metavar="NODE", help="node whose copy of the volume to use"),
+    boolean_flag("-f", "--force", help="start with an empty volume if the node has no copy"),
+)
 async def _pin_volume(context: Context, flags: argparse.Namespace) -> None:
     reply = await context.client.volumes.pin(flags.ref, flags.node, force=flags.force)
     location = get_volume_node_name(reply.volume, await _fetch_nodes_by_id(context))
@@ -219,20 +224,9 @@ async def _pin_volume(context: Context, flags: argparse.Namespace) -> None:
 
 COMMANDS = (
     Command(name="create", summary="create a volume", arguments=add_create_arguments, run=create_cluster_volume),
-    Command(
-        name="ls",
-        summary="list volumes, where they are stored or pinned, and what uses them",
-        arguments=_add_list_arguments,
-        run=_list_volumes,
-        aliases=("list",),
-    ),
-    Command(name="inspect", summary="show a volume", arguments=_add_inspect_arguments, run=_inspect_volume),
-    Command(
-        name="pin",
-        summary="pin a volume to one node, so that its tasks run there and use that copy",
-        arguments=_add_pin_arguments,
-        run=_pin_volume,
-    ),
+    _list_volumes,
+    _inspect_volume,
+    _pin_volume,
     Command(
         name="update",
         summary="set a cluster volume's availability",

@@ -10,8 +10,12 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_json_flag, add_no_trunc_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import (
+    add_json_flag,
+    add_no_trunc_flag,
+    argument,
+)
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.messages.issues import Issue
@@ -21,17 +25,18 @@ from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.time_format import format_age
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
+@declare_command(
+    "why",
+    "list issues, or explain why a service, stack, task, or node isn't in its desired state",
+    argument(
         "ref",
         nargs="?",
         metavar="SERVICE|STACK|TASK|NODE",
         help="ID, name, or ID prefix; if omitted, list all issues in the cluster",
-    )
-    add_json_flag(parser)
-    add_no_trunc_flag(parser)
-
-
+    ),
+    add_json_flag,
+    add_no_trunc_flag,
+)
 async def _explain_object_or_list_issues(context: Context, flags: argparse.Namespace) -> None:
     client, now = context.client, context.clock.wall()
     if flags.ref is None:
@@ -118,11 +123,4 @@ def _format_finding(finding: Issue, now: float) -> Iterator[str]:
         yield f"  closest match: {finding.nearest.node_name}: {'; '.join(finding.nearest.lacks)}"
 
 
-COMMANDS = (
-    Command(
-        name="why",
-        summary="list issues, or explain why a service, stack, task, or node isn't in its desired state",
-        arguments=_add_arguments,
-        run=_explain_object_or_list_issues,
-    ),
-)
+COMMANDS = (_explain_object_or_list_issues,)

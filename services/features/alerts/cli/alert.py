@@ -10,13 +10,14 @@ from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import TableCell, TextStyle, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
     add_json_flag,
-    add_repeatable_flag,
+    argument,
+    repeatable_flag,
 )
 from swarmbus.features.alerts.records import WAIT_S, Alert, AlertFormat, is_monitor_address
 from swarmbus.kit.errors import SwarmError
@@ -30,41 +31,39 @@ from swarmbus.kit.runtime.text_files import read_input_line
 _FAULT_TOLERANT_MANAGERS = 3
 
 
-def _add_create_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the alert")
-    parser.add_argument(
+@declare_command(
+    "create",
+    "create an alert",
+    argument("name", metavar="NAME", help="name of the alert"),
+    argument(
         "--to",
         required=True,
         metavar="ADDRESS",
         help="where to send notifications: https://… or mailto:ops@example.org; use - to read it from standard input, "
         "which hides it from other users on this host",
-    )
-    parser.add_argument(
+    ),
+    argument(
         "--format",
         metavar="FORMAT",
         choices=[each.value for each in AlertFormat if each is not AlertFormat.MAIL],
         help="payload format: slack (also Mattermost), discord, teams, telegram, ntfy, json, alertmanager "
         "(Alertmanager's webhook format), alertmanager-api, or heartbeat, which only requests the address every "
         "minute, for a monitor such as Healthchecks or Uptime Kuma (default: detected from the address, otherwise json)",
-    )
-    add_repeatable_flag(
-        parser,
+    ),
+    repeatable_flag(
         "--kind",
         dest="kinds",
         metavar="KIND",
         help=f"alert only on this kind of issue: {', '.join(ISSUE_KINDS)} (repeatable)",
-    )
-    add_repeatable_flag(
-        parser, "--stack", dest="stacks", metavar="STACK", help="alert only on issues in this stack (repeatable)"
-    )
-    parser.add_argument(
+    ),
+    repeatable_flag("--stack", dest="stacks", metavar="STACK", help="alert only on issues in this stack (repeatable)"),
+    argument(
         "--after",
         default=format_duration(WAIT_S),
         metavar="DURATION",
         help=f"alert only on issues that last this long (default {format_duration(WAIT_S)})",
-    )
-
-
+    ),
+)
 async def _create_alert(context: Context, flags: argparse.Namespace) -> None:
     wait_s = parsing.parse_duration_s(flags.after, "--after")
     try:
@@ -123,6 +122,7 @@ async def _suggest_heartbeat(context: Context) -> None:
         )
 
 
+@declare_command("ls", "list alerts and their delivery status", add_json_flag, aliases=("list",))
 async def _list_alerts(context: Context, flags: argparse.Namespace) -> None:
     alerts = await context.client.alerts.list()
     if flags.json:
@@ -163,11 +163,7 @@ def _add_name_argument(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the alert")
 
 
-def _add_inspect_arguments(parser: CommandParser) -> None:
-    _add_name_argument(parser)
-    add_json_flag(parser)
-
-
+@declare_command("inspect", "show an alert and its open issues", _add_name_argument, add_json_flag)
 async def _inspect_alert(context: Context, flags: argparse.Namespace) -> None:
     alert = await context.client.alerts.get(flags.name)
     lines = (
@@ -199,41 +195,23 @@ def _format_alert_details(alert: Alert, now: float) -> Iterator[str]:
     )
 
 
+@declare_command("test", "send a test notification and show the response", _add_name_argument)
 async def _send_test_alert(context: Context, flags: argparse.Namespace) -> None:
     response = await context.client.alerts.test(flags.name)
     context.output.print_line(replace_control_chars(f"delivered: {response}"))
 
 
-def _add_remove_arguments(parser: CommandParser) -> None:
-    parser.add_argument("names", nargs="+", metavar="NAME", help="name of an alert")
-
-
+@declare_command(
+    "rm", "remove alerts", argument("names", nargs="+", metavar="NAME", help="name of an alert"), aliases=("remove",)
+)
 async def _remove_alerts(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     return await context.apply_to_each(flags.names, context.client.alerts.remove)
 
 
 COMMANDS = (
-    Command(name="create", summary="create an alert", arguments=_add_create_arguments, run=_create_alert),
-    Command(
-        name="ls",
-        summary="list alerts and their delivery status",
-        arguments=add_json_flag,
-        run=_list_alerts,
-        aliases=("list",),
-    ),
-    Command(
-        name="inspect",
-        summary="show an alert and its open issues",
-        arguments=_add_inspect_arguments,
-        run=_inspect_alert,
-    ),
-    Command(
-        name="test",
-        summary="send a test notification and show the response",
-        arguments=_add_name_argument,
-        run=_send_test_alert,
-    ),
-    Command(
-        name="rm", summary="remove alerts", arguments=_add_remove_arguments, run=_remove_alerts, aliases=("remove",)
-    ),
+    _create_alert,
+    _list_alerts,
+    _inspect_alert,
+    _send_test_alert,
+    _remove_alerts,
 )

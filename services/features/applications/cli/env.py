@@ -11,9 +11,14 @@ from pathlib import Path
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import SafeText, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_json_flag, add_repeatable_flag
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_json_flag,
+    add_repeatable_flag,
+)
 from swarmbus.features.applications.cli.app_argument import (
     add_app_argument,
     get_named_app,
@@ -95,6 +100,12 @@ def _add_set_arguments(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser, is_app=True)
 
 
+@declare_command(
+    "set",
+    "set variables for all processes of an application, and update them",
+    _add_set_arguments,
+    usage="[APP] [NAME=VALUE…]",
+)
 async def _set_variables(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     entries, positional = _list_positionals(flags.first, flags.variables), None
     if flags.app is None and entries and "=" not in entries[0]:
@@ -131,6 +142,13 @@ def _add_unset_arguments(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser, is_app=True)
 
 
+@declare_command(
+    "unset",
+    "remove variables from all processes of an application, and update them",
+    _add_unset_arguments,
+    usage="[APP] NAME…",
+    aliases=("rm",),
+)
 async def _unset_variables(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     names, positional = _list_positionals(flags.first, flags.names), None
     if flags.app is None and not names[1:] and await _is_known_app(context, names[0]):
@@ -153,6 +171,7 @@ def _add_list_arguments(parser: CommandParser) -> None:
     add_json_flag(parser)
 
 
+@declare_command("ls", "list the variables that were set for an application", _add_list_arguments, aliases=("list",))
 async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
     app = await _select_app(context, flags, get_named_app(flags), is_read_only=True)
     variables, services = (
@@ -182,6 +201,7 @@ def _add_get_arguments(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="NAME", help="variable to print")
 
 
+@declare_command("get", "print the value of a variable", _add_get_arguments)
 async def _print_variable(context: Context, flags: argparse.Namespace) -> None:
     app = await _select_app(context, flags, get_named_app(flags), is_read_only=True)
     if await context.get_role() is UserRole.VIEWER:
@@ -212,27 +232,8 @@ def _describe_attachments(variables: AppVariables, services: Sequence[Service]) 
 
 
 COMMANDS = (
-    Command(
-        name="set",
-        summary="set variables for all processes of an application, and update them",
-        arguments=_add_set_arguments,
-        run=_set_variables,
-        usage="[APP] [NAME=VALUE…]",
-    ),
-    Command(
-        name="unset",
-        summary="remove variables from all processes of an application, and update them",
-        arguments=_add_unset_arguments,
-        run=_unset_variables,
-        usage="[APP] NAME…",
-        aliases=("rm",),
-    ),
-    Command(name="get", summary="print the value of a variable", arguments=_add_get_arguments, run=_print_variable),
-    Command(
-        name="ls",
-        summary="list the variables that were set for an application",
-        arguments=_add_list_arguments,
-        run=_list_variables,
-        aliases=("list",),
-    ),
+    _set_variables,
+    _unset_variables,
+    _print_variable,
+    _list_variables,
 )

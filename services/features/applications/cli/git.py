@@ -10,8 +10,13 @@ from pathlib import Path
 
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_list_output_flags
+from swarmbus.cli.framework.command_registry import Command, declare_command
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_list_output_flags,
+    argument,
+    boolean_flag,
+)
 from swarmbus.client.client import Client, call_method, send_write
 from swarmbus.features.applications.cli.app_argument import add_app_argument, get_named_app, require_directory_app
 from swarmbus.features.applications.core import follow_messages as messages
@@ -26,19 +31,6 @@ from swarmbus.operations.stacks import check_stack_name
 HEADER = ("APP", "REPOSITORY", "BRANCH", "COMMIT", "STATE", "LAST POLL", "ERROR")
 
 
-def _add_follow_arguments(parser: CommandParser) -> None:
-    parser.add_argument("app", metavar="APP", help="name of a new or deployed application")
-    parser.add_argument("url", metavar="URL", help="HTTPS clone URL of the repository")
-    parser.add_argument(
-        "--branch", metavar="BRANCH", help="branch to deploy (default: the repository's default branch)"
-    )
-    parser.add_argument(
-        "--token-file", metavar="FILE", help="file with a read-only TOKEN or USER:TOKEN, or - for stdin"
-    )
-    parser.add_argument("--path", metavar="DIRECTORY", help="directory of the application in the repository")
-    parser.add_argument("--webhook", metavar="HOST", help="DNS name at which to receive webhooks, or '' for none")
-
-
 def _read_token(file: str) -> str:
     try:
         data = read_stream(sys.stdin.buffer, TOKEN_BYTES_MAX) if file == "-" else read_file(file, TOKEN_BYTES_MAX)
@@ -47,6 +39,16 @@ def _read_token(file: str) -> str:
     return decode_bytes(data).strip()
 
 
+@declare_command(
+    "follow",
+    "deploy each new commit of a branch",
+    argument("app", metavar="APP", help="name of a new or deployed application"),
+    argument("url", metavar="URL", help="HTTPS clone URL of the repository"),
+    argument("--branch", metavar="BRANCH", help="branch to deploy (default: the repository's default branch)"),
+    argument("--token-file", metavar="FILE", help="file with a read-only TOKEN or USER:TOKEN, or - for stdin"),
+    argument("--path", metavar="DIRECTORY", help="directory of the application in the repository"),
+    argument("--webhook", metavar="HOST", help="DNS name at which to receive webhooks, or '' for none"),
+)
 async def _follow(context: Context, flags: argparse.Namespace) -> None:
     # An idle follower also loads this module, and must stay small.
     from swarmbus.features.applications.git.follow.workflow import follow_branch  # noqa: PLC0415
@@ -94,11 +96,12 @@ def _add_app(parser: CommandParser) -> None:
     add_app_argument(parser, positional=True)
 
 
-def _add_logs_arguments(parser: CommandParser) -> None:
-    _add_app(parser)
-    add_boolean_flag(parser, "-f", "--follow", help="follow new lines until interrupted")
-
-
+@declare_command(
+    "logs",
+    "show the output of deployments",
+    _add_app,
+    boolean_flag("-f", "--follow", help="follow new lines until interrupted"),
+)
 async def _show_logs(context: Context, flags: argparse.Namespace) -> int | None:
     from swarmbus.cli.subcommands import service  # noqa: PLC0415 - slow to import
 
@@ -123,17 +126,19 @@ async def _show_logs(context: Context, flags: argparse.Namespace) -> int | None:
         output = (await _fetch_follows(context, status.app)).output
 
 
+@declare_command("retry", "deploy the branch's current commit again", _add_app)
 async def _retry(context: Context, flags: argparse.Namespace) -> None:
     status, _ = await _find_follow(context, flags)
     await send_write(context.client, messages.RETRY_BRANCH, messages.RetryFollowRequest(stack=status.app))
     context.output.print_line(f"requested a deployment of {status.branch}: `swarmctl git ls` shows its result")
 
 
-def _add_unfollow_arguments(parser: CommandParser) -> None:
-    _add_app(parser)
-    add_boolean_flag(parser, "--force", help="also stop the follower's release, which can leave it partly applied")
-
-
+@declare_command(
+    "unfollow",
+    "stop deploying a branch",
+    _add_app,
+    boolean_flag("--force", help="also stop the follower's release, which can leave it partly applied"),
+)
 async def _unfollow(context: Context, flags: argparse.Namespace) -> None:
     status, _ = await _find_follow(context, flags)
     request = messages.UnfollowRequest(stack=status.app, force=flags.force)
@@ -143,11 +148,14 @@ async def _unfollow(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_to_stderr(f"warning: a deployment was stopped: see `swarmctl stack history {status.app}`")
 
 
-def _add_serve_arguments(parser: CommandParser) -> None:
-    parser.add_argument("app", metavar="APP", help="name of the application")
-    parser.add_argument("task", metavar="TASK", help="ID of this task")
-
-
+@declare_command(
+    "serve",
+    "run a follower",
+    argument("app", metavar="APP", help="name of the application"),
+    argument("task", metavar="TASK", help="ID of this task"),
+    is_internal=True,
+    needs_node=False,
+)
 async def _serve(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.applications.git.follow.follower import Follower  # noqa: PLC0415 - only tasks need it
 
@@ -165,17 +173,10 @@ async def _serve(context: Context, flags: argparse.Namespace) -> None:
 
 
 COMMANDS = (
-    Command(name="follow", summary="deploy each new commit of a branch", arguments=_add_follow_arguments, run=_follow),
+    _follow,
     Command(name="ls", summary="list followed branches", arguments=add_list_output_flags, run=_list, aliases=("list",)),
-    Command(name="logs", summary="show the output of deployments", arguments=_add_logs_arguments, run=_show_logs),
-    Command(name="retry", summary="deploy the branch's current commit again", arguments=_add_app, run=_retry),
-    Command(name="unfollow", summary="stop deploying a branch", arguments=_add_unfollow_arguments, run=_unfollow),
-    Command(
-        name="serve",
-        summary="run a follower",
-        arguments=_add_serve_arguments,
-        run=_serve,
-        is_internal=True,
-        needs_node=False,
-    ),
+    _show_logs,
+    _retry,
+    _unfollow,
+    _serve,
 )

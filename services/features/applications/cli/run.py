@@ -8,8 +8,12 @@ from typing import Final
 
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
+from swarmbus.cli.framework.command_registry import TrailingArgumentsMode, declare_command
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_boolean_flag,
+)
 from swarmbus.cli.subcommands.exec import add_command_flags, get_command_exit_code, parse_command_env
 from swarmbus.features.applications.cli.app_argument import (
     add_app_argument,
@@ -84,6 +88,13 @@ async def _build_unknown_app_error(context: Context, name: str) -> NotFound:
     return error
 
 
+@declare_command(
+    "run",
+    "run a command in a new task of an application, and exit with its exit code",
+    _add_arguments,
+    tail=TrailingArgumentsMode.ARGUMENTS,
+    usage="[APP] [--] COMMAND [ARGUMENT…]",
+)
 async def _run_one_off_command(context: Context, flags: argparse.Namespace) -> int:
     app, arguments = await _split_app_and_command(context, flags)
     argv = (*arguments, *(("--",) if arguments and flags.dashed is not None else ()), *(flags.dashed or ()))
@@ -97,13 +108,4 @@ async def _run_one_off_command(context: Context, flags: argparse.Namespace) -> i
         return get_command_exit_code(context, session)
 
 
-COMMANDS = (
-    Command(
-        name="run",
-        summary="run a command in a new task of an application, and exit with its exit code",
-        arguments=_add_arguments,
-        run=_run_one_off_command,
-        tail=TrailingArgumentsMode.ARGUMENTS,
-        usage="[APP] [--] COMMAND [ARGUMENT…]",
-    ),
-)
+COMMANDS = (_run_one_off_command,)

@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import CommandParser, UsageError, argument
 from swarmbus.features.dashboard_access.core.service import HTTPS_PORT, Site, parse_host
 from swarmbus.features.dashboard_access.workflows.publish import publish_dashboard, require_admin, unpublish_dashboard
 from swarmbus.kit.errors import InvalidArgument
@@ -40,6 +40,9 @@ def _add_publish_arguments(parser: CommandParser) -> None:
     parser.declare_ignored("--acme-contact", "--acme-directory", with_flag="--certificate")
 
 
+@declare_command(
+    "publish", "serve the dashboard at https://HOST, with an automatic certificate", _add_publish_arguments
+)
 async def _publish(context: Context, flags: argparse.Namespace) -> None:
     if not 0 < flags.port <= PORT_MAX:
         raise UsageError(f"--port must be between 1 and {PORT_MAX} (got {flags.port})")
@@ -79,6 +82,7 @@ async def _choose_acme_server(context: Context, flags: argparse.Namespace) -> Ac
     return AcmeConfig(directory=directory, contact=contact)
 
 
+@declare_command("unpublish", "remove the published dashboard, and end all sessions")
 async def _unpublish(context: Context, flags: argparse.Namespace) -> None:
     await require_admin(context)
     was_published, ended = await unpublish_dashboard(context)
@@ -90,11 +94,14 @@ async def _unpublish(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_to_stderr("Its hostname remains reserved for admins.")
 
 
-def _add_serve_arguments(parser: CommandParser) -> None:
-    parser.add_argument("host", metavar="HOST", help="published host name")
-    parser.add_argument("port", type=int, metavar="PORT", help="assigned port, which names the socket for the gateway")
-
-
+@declare_command(
+    "serve",
+    "run a manager's task of the published dashboard",
+    argument("host", metavar="HOST", help="published host name"),
+    argument("port", type=int, metavar="PORT", help="assigned port, which names the socket for the gateway"),
+    needs_node=False,
+    is_internal=True,
+)
 async def _serve(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.dashboard_access.cli.system_task import serve_until_node_stops  # noqa: PLC0415 - the web server is slow to import
 
@@ -102,19 +109,7 @@ async def _serve(context: Context, flags: argparse.Namespace) -> None:
 
 
 COMMANDS = (
-    Command(
-        name="publish",
-        summary="serve the dashboard at https://HOST, with an automatic certificate",
-        arguments=_add_publish_arguments,
-        run=_publish,
-    ),
-    Command(name="unpublish", summary="remove the published dashboard, and end all sessions", run=_unpublish),
-    Command(
-        name="serve",
-        summary="run a manager's task of the published dashboard",
-        arguments=_add_serve_arguments,
-        run=_serve,
-        needs_node=False,
-        is_internal=True,
-    ),
+    _publish,
+    _unpublish,
+    _serve,
 )

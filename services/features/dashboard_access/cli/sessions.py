@@ -8,9 +8,13 @@ import re
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import SafeText, format_count, has_color
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_json_flag
+from swarmbus.cli.framework.parser import (
+    UsageError,
+    add_json_flag,
+    argument,
+)
 from swarmbus.cli.subcommands.user import format_last_active
 from swarmbus.features.dashboard_access.workflows.published_url import find_published_url
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
@@ -24,16 +28,17 @@ _ORIGIN = re.compile(
 """Plain HTTP would expose the session's token, so it is allowed only on loopback."""
 
 
-def _add_link_arguments(parser: CommandParser) -> None:
-    parser.add_argument("user", nargs="?", metavar="USER", help="user to sign in (default: you, or the only user)")
-    parser.add_argument(
+@declare_command(
+    "link",
+    "print a single-use sign-in link and QR code",
+    argument("user", nargs="?", metavar="USER", help="user to sign in (default: you, or the only user)"),
+    argument(
         "--url",
         metavar="ORIGIN",
         help="address of the dashboard, such as that of a --listen-http listener (default: the published dashboard)",
-    )
-    add_json_flag(parser)
-
-
+    ),
+    add_json_flag,
+)
 async def _create_link(context: Context, flags: argparse.Namespace) -> None:
     origin = await _find_origin(context, flags.url)
     link = await context.client.sessions.create_link(flags.user or await _find_default_user(context))
@@ -78,11 +83,12 @@ async def _find_default_user(context: Context) -> str:
     return names[0]
 
 
-def _add_list_arguments(parser: CommandParser) -> None:
-    parser.add_argument("user", nargs="?", metavar="USER", help="list only this user's sessions")
-    add_json_flag(parser)
-
-
+@declare_command(
+    "sessions",
+    "list signed-in browsers",
+    argument("user", nargs="?", metavar="USER", help="list only this user's sessions"),
+    add_json_flag,
+)
 async def _list_sessions(context: Context, flags: argparse.Namespace) -> None:
     sessions = await context.client.sessions.list(flags.user)
     if flags.json:
@@ -104,11 +110,12 @@ async def _list_sessions(context: Context, flags: argparse.Namespace) -> None:
     context.output.table(("ID", "USER", "BROWSER", "SIGNED IN", "LAST USED", "EXPIRES", "LINK FROM"), rows)
 
 
-def _add_revoke_arguments(parser: CommandParser) -> None:
-    parser.add_argument("sessions", nargs="*", metavar="SESSION", help="ID of a session")
-    parser.add_argument("--user", metavar="USER", help="revoke all of this user's sessions and unused links")
-
-
+@declare_command(
+    "revoke",
+    "sign out browsers, and those that signed in with their links",
+    argument("sessions", nargs="*", metavar="SESSION", help="ID of a session"),
+    argument("--user", metavar="USER", help="revoke all of this user's sessions and unused links"),
+)
 async def _revoke_sessions(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     if bool(flags.sessions) is bool(flags.user):
         raise UsageError("specify either sessions or --user")
@@ -129,17 +136,7 @@ async def _revoke_sessions(context: Context, flags: argparse.Namespace) -> Comma
 
 
 COMMANDS = (
-    Command(
-        name="link",
-        summary="print a single-use sign-in link and QR code",
-        arguments=_add_link_arguments,
-        run=_create_link,
-    ),
-    Command(name="sessions", summary="list signed-in browsers", arguments=_add_list_arguments, run=_list_sessions),
-    Command(
-        name="revoke",
-        summary="sign out browsers, and those that signed in with their links",
-        arguments=_add_revoke_arguments,
-        run=_revoke_sessions,
-    ),
+    _create_link,
+    _list_sessions,
+    _revoke_sessions,
 )

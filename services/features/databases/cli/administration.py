@@ -10,8 +10,12 @@ import msgspec
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_json_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_json_flag,
+    boolean_flag,
+)
 from swarmbus.features.databases.records import APP_ROLE
 from swarmbus.features.databases.task_contract import Program
 from swarmbus.features.databases.workflows import lifecycle
@@ -32,6 +36,7 @@ def add_role_arguments(parser: CommandParser) -> None:
     parser.add_argument("--role", metavar="ROLE", help="use this additional role instead of the application's")
 
 
+@declare_command("rotate", "replace a database's password without restarting it", add_role_arguments)
 async def _rotate(context: Context, flags: argparse.Namespace) -> None:
     name = (await lifecycle.get_database(context, flags.name)).name
     role = "" if flags.role in {None, APP_ROLE} else flags.role
@@ -48,6 +53,9 @@ def _add_sessions_arguments(parser: CommandParser) -> None:
     parser.declare_conflict("--end", "--json")
 
 
+@declare_command(
+    "sessions", "list a database's sessions and the locks that they wait for, or end one", _add_sessions_arguments
+)
 async def _show_sessions(context: Context, flags: argparse.Namespace) -> None:
     if flags.end is None:
         await _print_rows(context, flags, "sessions", Program.SESSIONS)
@@ -59,12 +67,13 @@ async def _show_sessions(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_line(session)
 
 
-def _add_queries_arguments(parser: CommandParser) -> None:
-    add_name_argument(parser)
-    add_boolean_flag(parser, "--reset", help="clear the statistics after listing them")
-    add_json_flag(parser)
-
-
+@declare_command(
+    "queries",
+    "list the queries that took the most time",
+    add_name_argument,
+    boolean_flag("--reset", help="clear the statistics after listing them"),
+    add_json_flag,
+)
 async def _show_queries(context: Context, flags: argparse.Namespace) -> None:
     await _print_rows(context, flags, "recorded queries", Program.SLOW_QUERIES, *(("reset",) if flags.reset else ()))
 
@@ -94,22 +103,7 @@ def _format_cell(value: _Cell) -> str:
 
 
 COMMANDS: Final = (
-    Command(
-        name="rotate",
-        summary="replace a database's password without restarting it",
-        arguments=add_role_arguments,
-        run=_rotate,
-    ),
-    Command(
-        name="sessions",
-        summary="list a database's sessions and the locks that they wait for, or end one",
-        arguments=_add_sessions_arguments,
-        run=_show_sessions,
-    ),
-    Command(
-        name="queries",
-        summary="list the queries that took the most time",
-        arguments=_add_queries_arguments,
-        run=_show_queries,
-    ),
+    _rotate,
+    _show_sessions,
+    _show_queries,
 )

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser
@@ -92,6 +92,7 @@ async def _attach(context: Context, flags: argparse.Namespace) -> CommandExitCod
     return await _release(context, flags, lambda each: attach(prefix=prefix, deployment=each))
 
 
+@declare_command("detach", "remove a database's variables from an application; the data is kept", _add_detach_arguments)
 async def _detach(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.features.databases.workflows.attachments import detach_database  # noqa: PLC0415 - see the module's docstring
 
@@ -120,10 +121,5 @@ COMMANDS = (
         arguments=_add_attach_arguments,
         run=_attach,
     ),
-    Command(
-        name="detach",
-        summary="remove a database's variables from an application; the data is kept",
-        arguments=_add_detach_arguments,
-        run=_detach,
-    ),
+    _detach,
 )

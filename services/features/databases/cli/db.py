@@ -12,7 +12,7 @@ from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.formatting.terminal import relay_session
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.command_registry import TrailingArgumentsMode, declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     SETTING,
@@ -21,6 +21,8 @@ from swarmbus.cli.framework.parser import (
     add_boolean_flag,
     add_json_flag,
     add_repeatable_flag,
+    argument,
+    boolean_flag,
 )
 from swarmbus.cli.subcommands.exec import get_command_exit_code, parse_command_env
 from swarmbus.features.databases.cli import administration, attach, engines, output, recipe, recovery, task
@@ -161,6 +163,12 @@ def _add_create_arguments(parser: CommandParser) -> None:
     parser.declare_conflict("--attach", "--detach")
 
 
+@declare_command(
+    "create",
+    "create a database with continuous backups",
+    _add_create_arguments,
+    preferred="`swarmctl deploy --setup` or a stack file's `x-database`",
+)
 async def _create_database(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     settings, timeout_s = await _read_settings(context, flags), _read_timeout(flags)
     settings = replace(settings, locale=flags.locale)
@@ -210,6 +218,7 @@ async def _read_changes(context: Context, flags: argparse.Namespace) -> manageme
     )
 
 
+@declare_command("update", "change a database's settings, and install the latest minor version", _add_update_arguments)
 async def _update_database(context: Context, flags: argparse.Namespace) -> None:
     settings, timeout_s = await _read_changes(context, flags), _read_timeout(flags)
     database = await management.run_update(
@@ -218,27 +227,25 @@ async def _update_database(context: Context, flags: argparse.Namespace) -> None:
     await _finish(context, database, waits=not flags.detach, timeout_s=timeout_s, needs_all_members=flags.ha == "true")
 
 
-def _add_switchover_arguments(parser: CommandParser) -> None:
-    add_name_argument(parser)
-    parser.add_argument("--to", metavar="NODE", help="node of the standby that takes over (default: any standby)")
-
-
+@declare_command(
+    "switchover",
+    "make a standby the primary of a highly available database",
+    add_name_argument,
+    argument("--to", metavar="NODE", help="node of the standby that takes over (default: any standby)"),
+)
 async def _switch_over(context: Context, flags: argparse.Namespace) -> None:
     node = await availability.switch_over(context, flags.name, flags.to)
     context.output.print_line(f"the primary of {flags.name} is on {node}")
 
 
-def _add_start_arguments(parser: CommandParser) -> None:
-    add_name_argument(parser)
-    _add_wait_flags(parser)
-
-
+@declare_command("start", "start a stopped database", add_name_argument, _add_wait_flags)
 async def _start_database(context: Context, flags: argparse.Namespace) -> None:
     timeout_s = _read_timeout(flags)
     database = await management.set_stopped(context, flags.name, is_stopped=False)
     await _finish(context, database, waits=not flags.detach, timeout_s=timeout_s)
 
 
+@declare_command("stop", "stop a database, and keep its data", add_name_argument)
 async def _stop_database(context: Context, flags: argparse.Namespace) -> None:
     await _finish(context, await management.set_stopped(context, flags.name, is_stopped=True))
 
@@ -265,6 +272,7 @@ def _add_list_arguments(parser: CommandParser) -> None:
     parser.declare_conflict("--json", "--quiet")
 
 
+@declare_command("ls", "list databases and the periods that can be restored", _add_list_arguments, aliases=("list",))
 async def _list_databases(context: Context, flags: argparse.Namespace) -> None:
     statuses = await fetch_statuses(context)
     if flags.json:
@@ -281,23 +289,26 @@ async def _list_databases(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_warnings(map(replace_control_chars, warnings))
 
 
-def _add_inspect_arguments(parser: CommandParser) -> None:
-    add_name_argument(parser)
-    add_json_flag(parser)
-
-
+@declare_command("inspect", "show a database and its backups", add_name_argument, add_json_flag)
 async def _inspect_database(context: Context, flags: argparse.Namespace) -> None:
     status = await management.fetch_status(context, flags.name)
     for line in [to_json(status)] if flags.json else map(replace_control_chars, output.format_details(status)):
         context.output.print_line(line)
 
 
+@declare_command("url", "print a database's URL with its password", add_role_arguments)
 async def _print_url(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_line(
         await management.fetch_url(context, flags.name, APP_ROLE if flags.role is None else flags.role)
     )
 
 
+@declare_command(
+    "connect",
+    "run psql or valkey-cli in a database's task, and exit with its exit code",
+    tail=TrailingArgumentsMode.ARGUMENTS,
+    usage="NAME [ARGUMENT…]",
+)
 async def _connect(context: Context, flags: argparse.Namespace) -> int:
     if not flags.words:
         raise UsageError("missing: NAME", "use `swarmctl db connect NAME [ARGUMENT…]`")
@@ -313,6 +324,7 @@ async def _connect(context: Context, flags: argparse.Namespace) -> int:
             return get_command_exit_code(context, session)
 
 
+@declare_command("backup", "take a full backup now", add_name_argument)
 async def _back_up(context: Context, flags: argparse.Namespace) -> None:
     database = await lifecycle.get_database(context, flags.name)
     if database.is_preview:
@@ -327,18 +339,21 @@ async def _back_up(context: Context, flags: argparse.Namespace) -> None:
         raise PermissionDenied(f"only admins can back up the Valkey database {database.name}: ask an admin")
 
 
+@declare_command("test-restore", "test that a database's archive can be restored", add_name_argument)
 async def _test_restore(context: Context, flags: argparse.Namespace) -> None:
     database = await lifecycle.get_database(context, flags.name)
     await lifecycle.run_in_archiver(context, database, Program.TEST_RESTORE)
     context.output.print_to_stderr(f"the test restore of {database.name} succeeded")
 
 
-def _add_remove_arguments(parser: CommandParser) -> None:
-    add_name_argument(parser)
-    parser.add_argument("--confirm", metavar="NAME", help="the database's name, to confirm without a prompt")
-    add_boolean_flag(parser, "-f", "--force", help="remove the database even if it is attached to a service")
-
-
+@declare_command(
+    "rm",
+    "delete a database, its data, and its archive",
+    add_name_argument,
+    argument("--confirm", metavar="NAME", help="the database's name, to confirm without a prompt"),
+    boolean_flag("-f", "--force", help="remove the database even if it is attached to a service"),
+    aliases=("remove",),
+)
 async def _remove_database(context: Context, flags: argparse.Namespace) -> None:
     name, typed = flags.name, flags.confirm
     await check_idle(context, name)
@@ -362,64 +377,18 @@ async def _remove_database(context: Context, flags: argparse.Namespace) -> None:
 
 
 COMMANDS: Final = (
-    Command(
-        name="create",
-        summary="create a database with continuous backups",
-        preferred="`swarmctl deploy --setup` or a stack file's `x-database`",
-        arguments=_add_create_arguments,
-        run=_create_database,
-    ),
-    Command(
-        name="ls",
-        summary="list databases and the periods that can be restored",
-        arguments=_add_list_arguments,
-        run=_list_databases,
-        aliases=("list",),
-    ),
-    Command(
-        name="inspect",
-        summary="show a database and its backups",
-        arguments=_add_inspect_arguments,
-        run=_inspect_database,
-    ),
-    Command(
-        name="url", summary="print a database's URL with its password", arguments=add_role_arguments, run=_print_url
-    ),
-    Command(
-        name="connect",
-        summary="run psql or valkey-cli in a database's task, and exit with its exit code",
-        run=_connect,
-        tail=TrailingArgumentsMode.ARGUMENTS,
-        usage="NAME [ARGUMENT…]",
-    ),
-    Command(
-        name="update",
-        summary="change a database's settings, and install the latest minor version",
-        arguments=_add_update_arguments,
-        run=_update_database,
-    ),
-    Command(name="stop", summary="stop a database, and keep its data", arguments=add_name_argument, run=_stop_database),
-    Command(name="start", summary="start a stopped database", arguments=_add_start_arguments, run=_start_database),
-    Command(
-        name="switchover",
-        summary="make a standby the primary of a highly available database",
-        arguments=_add_switchover_arguments,
-        run=_switch_over,
-    ),
-    Command(name="backup", summary="take a full backup now", arguments=add_name_argument, run=_back_up),
-    Command(
-        name="test-restore",
-        summary="test that a database's archive can be restored",
-        arguments=add_name_argument,
-        run=_test_restore,
-    ),
-    Command(
-        name="rm",
-        summary="delete a database, its data, and its archive",
-        arguments=_add_remove_arguments,
-        run=_remove_database,
-        aliases=("remove",),
-    ),
+    _create_database,
+    _list_databases,
+    _inspect_database,
+    _print_url,
+    _connect,
+    _update_database,
+    _stop_database,
+    _start_database,
+    _switch_over,
+    _back_up,
+    _test_restore,
+    _remove_database,
     *administration.COMMANDS,
     *recovery.COMMANDS,
     *attach.COMMANDS,

@@ -5,18 +5,19 @@ from __future__ import annotations
 import argparse
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import argument, boolean_flag
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, read_lock
 from swarmbus.features.databases.workflows.management import parse_engine
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("--engine", metavar="ENGINE", help="postgres, postgres:MAJOR, or valkey (default: all)")
-    add_boolean_flag(parser, "--dry-run", help="print the version changes, but store nothing")
-    add_boolean_flag(parser, "--reset", help="return to the versions that are bundled with swarmctl")
-
-
+@declare_command(
+    "update-engines",
+    "lock the engines' newest conda-forge packages for the cluster (admins only)",
+    argument("--engine", metavar="ENGINE", help="postgres, postgres:MAJOR, or valkey (default: all)"),
+    boolean_flag("--dry-run", help="print the version changes, but store nothing"),
+    boolean_flag("--reset", help="return to the versions that are bundled with swarmctl"),
+)
 async def _update_engines(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.databases.workflows import engine_locks  # noqa: PLC0415 - only this command needs it
 
@@ -36,11 +37,4 @@ async def _update_engines(context: Context, flags: argparse.Namespace) -> None:
     )
 
 
-COMMANDS = (
-    Command(
-        name="update-engines",
-        summary="lock the engines' newest conda-forge packages for the cluster (admins only)",
-        arguments=_add_arguments,
-        run=_update_engines,
-    ),
-)
+COMMANDS = (_update_engines,)

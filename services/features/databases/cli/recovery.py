@@ -14,8 +14,15 @@ from typing import IO, Final
 
 from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag, add_repeatable_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_repeatable_flag,
+    argument,
+    boolean_flag,
+    repeatable_flag,
+)
 from swarmbus.features.databases.records import RemoteBackup
 from swarmbus.features.databases.task_contract import DumpFormat, ImportOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
@@ -34,34 +41,34 @@ def _add_copy_arguments(parser: CommandParser) -> None:
     parser.add_argument("--stack", metavar="STACK", help="stack of the new database (default: that of NAME)")
 
 
-def _add_restore_arguments(parser: CommandParser) -> None:
-    _add_copy_arguments(parser)
-    parser.add_argument(
+@declare_command(
+    "restore",
+    "restore a database to a point in time, as a new database",
+    _add_copy_arguments,
+    argument(
         "--at",
         metavar="TIME",
         help="time to restore, such as '10 minutes ago' or 2026-12-21T14:30:05+01:00, in UTC unless you specify a time "
         "zone (default: everything in the backups)",
-    )
-    parser.add_argument(
+    ),
+    argument(
         "--from",
         dest="location",
         metavar="LOCATION",
         help="restore from a remote copy, such as s3://HOST/BUCKET or sftp://USER@HOST/DIRECTORY, even if this cluster "
         "has no database NAME; `cluster` is the destination of `backup enable`",
-    )
-    parser.add_argument(
+    ),
+    argument(
         "--instance",
         metavar="VOLUME",
         help="volume whose backups to restore, optionally with @BRANCH, if the history of NAME is ambiguous",
-    )
-    add_repeatable_flag(
-        parser,
+    ),
+    repeatable_flag(
         "--backup-secret",
         metavar="VARIABLE=SECRET",
         help="pass a secret as a credential for the --from location, such as AWS_ACCESS_KEY_ID=s3-id",
-    )
-
-
+    ),
+)
 async def _restore(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.databases.workflows.restore import RestoreRequest, restore_database  # noqa: PLC0415 - slow to import
 
@@ -89,11 +96,12 @@ async def _suggest_promotion(context: Context, name: str, source: str) -> str:
     return f"to give its data to the applications of {target}, run `swarmctl db promote {name} --replace {target}`"
 
 
-def _add_fork_arguments(parser: CommandParser) -> None:
-    _add_copy_arguments(parser)
-    parser.add_argument("--ttl", metavar="DURATION", help="delete the fork and its data after this time, such as 3d")
-
-
+@declare_command(
+    "fork",
+    "copy a database, with new passwords",
+    _add_copy_arguments,
+    argument("--ttl", metavar="DURATION", help="delete the fork and its data after this time, such as 3d"),
+)
 async def _fork(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.databases.workflows.restore import RestoreRequest, fork_database  # noqa: PLC0415 - slow to import
 
@@ -110,14 +118,13 @@ async def _fork(context: Context, flags: argparse.Namespace) -> None:
         )
 
 
-def _add_promote_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NEW", help="database with the data to use")
-    parser.add_argument(
-        "--replace", metavar="OLD", required=True, help="database whose name, URL, and settings get that data"
-    )
-    add_boolean_flag(parser, "-f", "--force", help="do not prompt for confirmation")
-
-
+@declare_command(
+    "promote",
+    "give a database's name and URL to the data of another",
+    argument("name", metavar="NEW", help="database with the data to use"),
+    argument("--replace", metavar="OLD", required=True, help="database whose name, URL, and settings get that data"),
+    boolean_flag("-f", "--force", help="do not prompt for confirmation"),
+)
 async def _promote(context: Context, flags: argparse.Namespace) -> int:
     from swarmbus.features.databases.workflows.promote import promote_database  # noqa: PLC0415 - slow to import
 
@@ -141,18 +148,17 @@ async def _print_retired(context: Context, name: str, retired: str) -> None:
     )
 
 
-def _add_adopt_arguments(parser: CommandParser) -> None:
-    parser.add_argument("volume", metavar="VOLUME", help="data volume that belongs to no database")
-    parser.add_argument("--as", dest="new", metavar="NEW", required=True, help="name of the new database")
-    parser.add_argument(
-        "--engine", metavar="ENGINE", required=True, help="engine that wrote the data, such as postgres:18"
-    )
-    parser.add_argument("--stack", metavar="STACK", help="stack of the new database")
-    add_boolean_flag(
-        parser, "--unconfined", help="do not confine the server; use this only if no operator can have written the data"
-    )
-
-
+@declare_command(
+    "adopt",
+    "create a database from a volume that a cluster restore left without one",
+    argument("volume", metavar="VOLUME", help="data volume that belongs to no database"),
+    argument("--as", dest="new", metavar="NEW", required=True, help="name of the new database"),
+    argument("--engine", metavar="ENGINE", required=True, help="engine that wrote the data, such as postgres:18"),
+    argument("--stack", metavar="STACK", help="stack of the new database"),
+    boolean_flag(
+        "--unconfined", help="do not confine the server; use this only if no operator can have written the data"
+    ),
+)
 async def _adopt(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.databases.workflows.adoption import adopt_volume  # noqa: PLC0415 - slow to import
 
@@ -163,11 +169,12 @@ async def _adopt(context: Context, flags: argparse.Namespace) -> None:
     )
 
 
-def _add_upgrade_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the database")
-    parser.add_argument("--version", type=int, metavar="N", required=True, help="new major version of PostgreSQL")
-
-
+@declare_command(
+    "upgrade",
+    "change the major version of PostgreSQL, and keep the old data",
+    argument("name", metavar="NAME", help="name of the database"),
+    argument("--version", type=int, metavar="N", required=True, help="new major version of PostgreSQL"),
+)
 async def _upgrade(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.databases.workflows.upgrade import upgrade_database  # noqa: PLC0415 - slow to import
 
@@ -178,18 +185,17 @@ async def _upgrade(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_to_stderr(f"before the next deployment, set postgres:{flags.version} in the stack file")
 
 
-def _add_export_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the database")
-    parser.add_argument(
-        "-o", "--output", metavar="FILE", default=STREAM, help="file to write (default: standard output)"
-    )
-    parser.add_argument(
+@declare_command(
+    "export",
+    "write a dump of a database",
+    argument("name", metavar="NAME", help="name of the database"),
+    argument("-o", "--output", metavar="FILE", default=STREAM, help="file to write (default: standard output)"),
+    argument(
         "--dump-format",
         choices=[each.value for each in DumpFormat],
         help="custom, for pg_restore, or plain, which is SQL (default for PostgreSQL: custom)",
-    )
-
-
+    ),
+)
 async def _export(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.databases.workflows.transfer import export_database  # noqa: PLC0415 - slow to import
 
@@ -261,6 +267,7 @@ def _add_import_arguments(parser: CommandParser) -> None:
         add_repeatable_flag(parser, flag, metavar=metavar, help=text)
 
 
+@declare_command("import", "fill an empty database from a dump, a URL, or a service", _add_import_arguments)
 async def _import(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.databases.workflows.transfer import dump_service, import_database  # noqa: PLC0415 - slow to import
 
@@ -320,36 +327,11 @@ async def _read_file(path: Path, descriptor: int | None) -> AsyncGenerator[bytes
 
 
 COMMANDS: Final = (
-    Command(
-        name="restore",
-        summary="restore a database to a point in time, as a new database",
-        arguments=_add_restore_arguments,
-        run=_restore,
-    ),
-    Command(
-        name="promote",
-        summary="give a database's name and URL to the data of another",
-        arguments=_add_promote_arguments,
-        run=_promote,
-    ),
-    Command(name="fork", summary="copy a database, with new passwords", arguments=_add_fork_arguments, run=_fork),
-    Command(
-        name="upgrade",
-        summary="change the major version of PostgreSQL, and keep the old data",
-        arguments=_add_upgrade_arguments,
-        run=_upgrade,
-    ),
-    Command(
-        name="adopt",
-        summary="create a database from a volume that a cluster restore left without one",
-        arguments=_add_adopt_arguments,
-        run=_adopt,
-    ),
-    Command(name="export", summary="write a dump of a database", arguments=_add_export_arguments, run=_export),
-    Command(
-        name="import",
-        summary="fill an empty database from a dump, a URL, or a service",
-        arguments=_add_import_arguments,
-        run=_import,
-    ),
+    _restore,
+    _promote,
+    _fork,
+    _upgrade,
+    _adopt,
+    _export,
+    _import,
 )

@@ -9,7 +9,7 @@ from typing import Final
 from swarmbus.cli.formatting.json_view import serialize_json_for_stdout, to_json_value
 from swarmbus.cli.formatting.output import TableCell, TextStyle, replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
@@ -51,6 +51,7 @@ def _add_enable_arguments(parser: CommandParser) -> None:
     parser.declare_ignored("--timeout", with_flag="--detach")
 
 
+@declare_command("enable", "back up the whole cluster continuously, and write its recovery kit", _add_enable_arguments)
 async def _enable(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.recovery.workflows import enable  # noqa: PLC0415 - slow to import
 
@@ -70,6 +71,7 @@ async def _enable(context: Context, flags: argparse.Namespace) -> None:
         raise FailedPrecondition(f"the backups lack a current copy of {', '.join(failing)}")
 
 
+@declare_command("disable", "stop the continuous backups, and keep their copies")
 async def _disable(context: Context, _: argparse.Namespace) -> None:
     from swarmbus.features.recovery.workflows import enable  # noqa: PLC0415 - slow to import
 
@@ -80,6 +82,7 @@ async def _disable(context: Context, _: argparse.Namespace) -> None:
         context.output.print_line(f"cluster backups are disabled; the kit still opens the copies in {settings.to}")
 
 
+@declare_command("status", "show what is backed up, and as of when", add_json_flag)
 async def _show_status(context: Context, flags: argparse.Namespace) -> None:
     report, to = await fetch_report(context), await _fetch_destination(context)
     if not flags.json:
@@ -150,12 +153,7 @@ def _format_state(item: BackedUpItem) -> TableCell:
 
 
 COMMANDS = (
-    Command(
-        name="enable",
-        summary="back up the whole cluster continuously, and write its recovery kit",
-        arguments=_add_enable_arguments,
-        run=_enable,
-    ),
-    Command(name="status", summary="show what is backed up, and as of when", arguments=add_json_flag, run=_show_status),
-    Command(name="disable", summary="stop the continuous backups, and keep their copies", run=_disable),
+    _enable,
+    _show_status,
+    _disable,
 )

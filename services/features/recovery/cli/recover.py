@@ -6,13 +6,15 @@ import argparse
 from typing import Final
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, CommandExtension, Run
+from swarmbus.cli.framework.command_registry import CommandExtension, Run, declare_command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
     add_boolean_flag,
     add_json_flag,
     add_repeatable_flag,
+    argument,
+    repeatable_flag,
 )
 
 _OPTIONS: Final = ("at", "rehearse", "cluster", "location", "backup_secret_file", "backup_secret_env", "json")
@@ -46,14 +48,6 @@ def _add_options(parser: CommandParser) -> None:
     add_json_flag(parser)
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("kit", metavar="KIT", help="file that `backup enable` wrote, or - for standard input")
-    _add_options(parser)
-    add_repeatable_flag(
-        parser, "--backup-secret", metavar="VARIABLE=SECRET", help="replace a credential of the kit from a secret"
-    )
-
-
 def _add_init_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--recover",
@@ -70,6 +64,14 @@ def _prepare(context: Context, flags: argparse.Namespace) -> Run:
     return RecoverCommand(flags, context.clock.wall()).run
 
 
+@declare_command(
+    "recover",
+    "recover a lost cluster into this new one",
+    argument("kit", metavar="KIT", help="file that `backup enable` wrote, or - for standard input"),
+    _add_options,
+    repeatable_flag("--backup-secret", metavar="VARIABLE=SECRET", help="replace a credential of the kit from a secret"),
+    preferred="`swarmctl init --recover`",
+)
 async def _recover(context: Context, flags: argparse.Namespace) -> int | None:
     return await _prepare(context, flags)(context, flags)
 
@@ -82,11 +84,5 @@ async def _prepare_init(context: Context, flags: argparse.Namespace) -> Run | No
     return None
 
 
-RECOVER: Final = Command(
-    name="recover",
-    summary="recover a lost cluster into this new one",
-    preferred="`swarmctl init --recover`",
-    arguments=_add_arguments,
-    run=_recover,
-)
+RECOVER: Final = _recover
 EXTENSION: Final = CommandExtension(arguments=_add_init_arguments, prepare=_prepare_init)

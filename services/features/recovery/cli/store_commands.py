@@ -8,10 +8,13 @@ import sys
 from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import argument
 
 
+@declare_command(
+    "run-request", "read or write the backups of the cluster state and images", needs_node=False, is_internal=True
+)
 async def _run_request(_context: Context, _flags: argparse.Namespace) -> None:
     from swarmbus.features.recovery.programs.requests import run_request  # noqa: PLC0415 - only for this subcommand
 
@@ -20,10 +23,13 @@ async def _run_request(_context: Context, _flags: argparse.Namespace) -> None:
     sys.stdout.buffer.flush()
 
 
-def _add_blob_arguments(parser: CommandParser) -> None:
-    parser.add_argument("directory", metavar="DIRECTORY", help="directory with the list of blobs")
-
-
+@declare_command(
+    "read-blobs",
+    "print image blobs for a backup",
+    argument("directory", metavar="DIRECTORY", help="directory with the list of blobs"),
+    needs_node=False,
+    is_internal=True,
+)
 async def _write_blobs(_: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.recovery.programs.images import write_blobs  # noqa: PLC0415 - only for this subcommand
 
@@ -31,19 +37,6 @@ async def _write_blobs(_: Context, flags: argparse.Namespace) -> None:
 
 
 COMMANDS = (
-    Command(
-        name="run-request",
-        summary="read or write the backups of the cluster state and images",
-        run=_run_request,
-        needs_node=False,
-        is_internal=True,
-    ),
-    Command(
-        name="read-blobs",
-        summary="print image blobs for a backup",
-        arguments=_add_blob_arguments,
-        run=_write_blobs,
-        needs_node=False,
-        is_internal=True,
-    ),
+    _run_request,
+    _write_blobs,
 )

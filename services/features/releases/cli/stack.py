@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.filters import SERVICE_KEYS, add_task_list_flags, make_list_flags_adder
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
@@ -24,6 +24,8 @@ from swarmbus.cli.framework.parser import (
     add_json_flag,
     add_list_output_flags,
     add_repeatable_flag,
+    argument,
+    boolean_flag,
 )
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
@@ -263,6 +265,9 @@ def _add_config_arguments(parser: CommandParser) -> None:
     parser.declare_ignored("--env-file", "--allow-unset-variables", with_flag="--skip-interpolation")
 
 
+@declare_command(
+    "config", "print the merged stack files with variables interpolated", _add_config_arguments, needs_node=False
+)
 async def _print_merged_stack_file(context: Context, flags: argparse.Namespace) -> None:
     options = _build_environment_options(flags)
     sources = _read_compose_files(context, flags)
@@ -311,6 +316,7 @@ def _build_deploy_options(flags: argparse.Namespace) -> DeployOptions:
     )
 
 
+@declare_command("deploy", "deploy a stack from a Compose file, and wait until it converges", _add_deploy_arguments)
 async def _deploy_stack(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.features.releases.cli.deploy_command import create_deployment  # noqa: PLC0415 - loaded only to plan or deploy
     from swarmbus.features.releases.workflows.rollback.rollback_target import deploy_sources, report_rejection  # noqa: PLC0415 - loaded only to plan or deploy
@@ -372,16 +378,15 @@ async def _require_stack_services(context: Context, stack: str) -> tuple[Service
     return services
 
 
-def _add_remove_arguments(parser: CommandParser) -> None:
-    parser.add_argument("stacks", nargs="+", metavar="STACK", help="name of a stack")
-    add_boolean_flag(
-        parser,
-        "-d",
-        "--detach",
-        help="accepted for Docker compatibility; the command never waits for the tasks to stop",
-    )
-
-
+@declare_command(
+    "rm",
+    "remove stacks and their services immediately",
+    argument("stacks", nargs="+", metavar="STACK", help="name of a stack"),
+    boolean_flag(
+        "-d", "--detach", help="accepted for Docker compatibility; the command never waits for the tasks to stop"
+    ),
+    aliases=("remove", "down"),
+)
 async def _remove_stacks(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     outcome = CommandExitCode.OK
     for stack in flags.stacks:
@@ -501,15 +506,12 @@ async def _report_remaining_volumes(context: Context, services: Sequence[Service
             )
 
 
-def _add_services_arguments(parser: CommandParser) -> None:
-    make_list_flags_adder(*SERVICE_KEYS)(parser)
-    _add_stack_name_argument(parser)
-
-
+@declare_command("services", "list a stack's services", make_list_flags_adder(*SERVICE_KEYS), _add_stack_name_argument)
 async def _list_services(context: Context, flags: argparse.Namespace) -> None:
     await print_services(context, await _require_stack_services(context, flags.stack), flags)
 
 
+@declare_command("ls", "list stacks", add_list_output_flags, aliases=("list",))
 async def _list_stacks(context: Context, flags: argparse.Namespace) -> None:
     ends = await list_stack_expiries(context)
     by_stack: dict[str, list[str]] = {}
@@ -527,35 +529,20 @@ async def _list_stacks(context: Context, flags: argparse.Namespace) -> None:
     show_list(context, flags, stacks, STACK_HEADER, rows)
 
 
-def _add_ps_arguments(parser: CommandParser) -> None:
-    add_task_list_flags(parser)
-    _add_stack_name_argument(parser)
-
-
+@declare_command("ps", "list the tasks of a stack", add_task_list_flags, _add_stack_name_argument)
 async def _list_stack_tasks(context: Context, flags: argparse.Namespace) -> None:
     await print_service_tasks(context, await _require_stack_services(context, flags.stack), flags)
 
 
 COMMANDS = (
-    Command(
-        name="deploy",
-        summary="deploy a stack from a Compose file, and wait until it converges",
-        arguments=_add_deploy_arguments,
-        run=_deploy_stack,
-    ),
+    _deploy_stack,
     Command(
         name="plan",
         summary="show what deploy would change, where tasks would run, and what would be disrupted",
         arguments=_add_plan_arguments,
         run=_show_stack_plan,
     ),
-    Command(
-        name="config",
-        summary="print the merged stack files with variables interpolated",
-        arguments=_add_config_arguments,
-        run=_print_merged_stack_file,
-        needs_node=False,
-    ),
+    _print_merged_stack_file,
     Command(
         name="history",
         summary="list the releases of a stack, or show one",
@@ -568,14 +555,8 @@ COMMANDS = (
         arguments=_add_rollback_arguments,
         run=_roll_back_stack,
     ),
-    Command(name="ls", summary="list stacks", arguments=add_list_output_flags, run=_list_stacks, aliases=("list",)),
-    Command(name="ps", summary="list the tasks of a stack", arguments=_add_ps_arguments, run=_list_stack_tasks),
-    Command(name="services", summary="list a stack's services", arguments=_add_services_arguments, run=_list_services),
-    Command(
-        name="rm",
-        summary="remove stacks and their services immediately",
-        arguments=_add_remove_arguments,
-        run=_remove_stacks,
-        aliases=("remove", "down"),
-    ),
+    _list_stacks,
+    _list_stack_tasks,
+    _list_services,
+    _remove_stacks,
 )

@@ -10,10 +10,14 @@ import os
 
 from swarmbus.cli.formatting.waiting import WaitOptions, wait_and_report_convergence
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_boolean_flag
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_boolean_flag,
+)
 from swarmbus.features.releases.interface.values import parse_check_path
 from swarmbus.features.swarm_migration.cli.output import ImportPrinter
 from swarmbus.features.swarm_migration.core.firewalls import ALLOW_FLAG
@@ -75,6 +79,7 @@ def _add_arguments(parser: CommandParser) -> None:
     parser.declare_ignored(*forward_flags, with_flag="--rollback")
 
 
+@declare_command("docker", "import services from a Docker Swarm cluster", _add_arguments)
 async def _import_docker_swarm(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     address = flags.host or os.environ.get("DOCKER_HOST") or DOCKER_SOCKET
     if not address.startswith(UNIX):
@@ -170,11 +175,4 @@ def _get_exit_code(outcome: Outcome) -> CommandExitCode:
     return CommandExitCode.FAILED if outcome.cause is None else exit_code_for_error(outcome.cause)
 
 
-COMMANDS = (
-    Command(
-        name="docker",
-        summary="import services from a Docker Swarm cluster",
-        arguments=_add_arguments,
-        run=_import_docker_swarm,
-    ),
-)
+COMMANDS = (_import_docker_swarm,)

@@ -6,12 +6,15 @@ import argparse
 
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
     add_list_output_flags,
     add_repeatable_flag,
+    argument,
+    boolean_flag,
+    repeatable_flag,
 )
 from swarmbus.cli.subcommands.local_volumes import format_size_or_dash
 from swarmbus.features.volume_backups.cli import job_commands
@@ -83,6 +86,7 @@ def _add_backup_arguments(parser: CommandParser) -> None:
     parser.declare_clearable("--before", "--after")
 
 
+@declare_command("backup", "back up a volume, once or on a schedule", _add_backup_arguments)
 async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.volume_backups.workflows import backup  # noqa: PLC0415 - slow to import
 
@@ -128,6 +132,7 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_to_stderr("this was a one-time backup: use --schedule '0 3 * * *' to back up every night")
 
 
+@declare_command("key", "show the encryption key of all volume backups")
 async def _print_backup_key(context: Context, _: argparse.Namespace) -> None:
     from swarmbus.features.volume_backups.workflows.jobs import read_encryption_key  # noqa: PLC0415 - slow to import
 
@@ -175,40 +180,36 @@ async def _list_backups(context: Context, flags: argparse.Namespace) -> None:
     show_list(context, flags, saved, ("SNAPSHOT", "OF", "AGE", "SIZE", "STORED"), rows)
 
 
-def _add_restore_arguments(parser: CommandParser) -> None:
-    parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
-    parser.add_argument(
+@declare_command(
+    "restore",
+    "restore a backup as a new volume, or replace a lost volume",
+    argument("volume", metavar="VOLUME", help="name of the volume"),
+    argument(
         "--as", dest="new", metavar="NAME", help="restore into a new volume with this name, and keep the current one"
-    )
-    parser.add_argument("--at", metavar="TIME", help=AT_HELP)
-    parser.add_argument("--node", metavar="NODE", help="node to restore on (default: chosen automatically)")
-    add_boolean_flag(parser, "--verify", help="reread the restored data and compare it with the backup")
-    parser.add_argument(
+    ),
+    argument("--at", metavar="TIME", help=AT_HELP),
+    argument("--node", metavar="NODE", help="node to restore on (default: chosen automatically)"),
+    boolean_flag("--verify", help="reread the restored data and compare it with the backup"),
+    argument(
         "--from",
         dest="place",
         metavar="LOCATION",
         help=f"restore from the backups of another cluster or a removed backup job; {HINT}; {_CLUSTER_HINT}",
-    )
-    add_repeatable_flag(
-        parser,
+    ),
+    repeatable_flag(
         "--secret",
         metavar="NAME=SECRET",
         help="pass a secret as a credential variable for the --from location, such as AWS_ACCESS_KEY_ID=nas "
         "for the secret 'nas'",
-    )
-    add_boolean_flag(
-        parser,
-        "-f",
-        "--force",
-        help="when replacing a lost volume, restart its tasks with the restored data without prompting",
-    )
-    add_boolean_flag(
-        parser,
+    ),
+    boolean_flag(
+        "-f", "--force", help="when replacing a lost volume, restart its tasks with the restored data without prompting"
+    ),
+    boolean_flag(
         "--allow-inconsistent",
         help="start tasks on files that were copied from a running database, although the backup also has a dump",
-    )
-
-
+    ),
+)
 async def _restore_volume(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.volume_backups.workflows import restore  # noqa: PLC0415 - slow to import
 
@@ -237,24 +238,25 @@ async def _restore_volume(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_to_stderr(f"the old copy on {node} is now {new_location}")
 
 
-def _add_test_restore_arguments(parser: CommandParser) -> None:
-    parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
-    parser.add_argument(
+@declare_command(
+    "test-restore",
+    "test a backup by restoring it to a temporary volume and starting the service on it",
+    argument("volume", metavar="VOLUME", help="name of the volume"),
+    argument(
         "--check", metavar="COMMAND", help="run this command in the task; the test passes if it exits with code 0"
-    )
-    parser.add_argument("--at", metavar="TIME", help=AT_HELP)
-    _add_job_flag(parser)
-    parser.add_argument("--service", metavar="SERVICE", help="service to start, if several mount the volume")
-    parser.add_argument(
+    ),
+    argument("--at", metavar="TIME", help=AT_HELP),
+    _add_job_flag,
+    argument("--service", metavar="SERVICE", help="service to start, if several mount the volume"),
+    argument(
         "--timeout",
         default="10m",
         metavar="DURATION",
         help="how long to wait for the service to become healthy (default 10m)",
-    )
-    add_boolean_flag(parser, "--read-all", help="first check that all backup data is readable, including older backups")
-    add_boolean_flag(parser, "-f", "--force", help="ignored, because the cluster cleans up after an interrupted test")
-
-
+    ),
+    boolean_flag("--read-all", help="first check that all backup data is readable, including older backups"),
+    boolean_flag("-f", "--force", help="ignored, because the cluster cleans up after an interrupted test"),
+)
 async def _test_volume_restore(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.volume_backups.workflows.restore_tests import run_restore_test  # noqa: PLC0415 - slow to import
 
@@ -272,27 +274,12 @@ async def _test_volume_restore(context: Context, flags: argparse.Namespace) -> N
 
 
 COMMANDS = (
-    Command(
-        name="backup",
-        summary="back up a volume, once or on a schedule",
-        arguments=_add_backup_arguments,
-        run=_back_up_volume,
-    ),
-    Command(name="key", summary="show the encryption key of all volume backups", run=_print_backup_key),
+    _back_up_volume,
+    _print_backup_key,
     Command(
         name="backups", summary="list the backups of a volume", arguments=_add_list_backups_arguments, run=_list_backups
     ),
-    Command(
-        name="restore",
-        summary="restore a backup as a new volume, or replace a lost volume",
-        arguments=_add_restore_arguments,
-        run=_restore_volume,
-    ),
-    Command(
-        name="test-restore",
-        summary="test a backup by restoring it to a temporary volume and starting the service on it",
-        arguments=_add_test_restore_arguments,
-        run=_test_volume_restore,
-    ),
+    _restore_volume,
+    _test_volume_restore,
     *job_commands.COMMANDS,
 )

@@ -6,8 +6,8 @@ import argparse
 from contextlib import suppress
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import argument
 from swarmbus.features.applications.cluster_builds.dockerfile.permission import (
     KIND,
     KIND_SPEC,
@@ -20,11 +20,12 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.syntax.image_names import is_stack_name
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument("stack", metavar="APP", nargs="?", help="application or stack (default: list the allowed ones)")
-    parser.add_argument("--revoke", action="store_true", help="deny further builds; a running build continues")
-
-
+@declare_command(
+    "allow-dockerfile",
+    "let a stack build Dockerfiles on the cluster",
+    argument("stack", metavar="APP", nargs="?", help="application or stack (default: list the allowed ones)"),
+    argument("--revoke", action="store_true", help="deny further builds; a running build continues"),
+)
 async def _allow_dockerfile(context: Context, flags: argparse.Namespace) -> None:
     client, stack = context.client, flags.stack
     if (stack is not None or flags.revoke) and not is_stack_name(stack or ""):
@@ -49,11 +50,4 @@ async def _allow_dockerfile(context: Context, flags: argparse.Namespace) -> None
     context.output.print_line(f"{stack} can {'no longer ' if flags.revoke else ''}build Dockerfiles on the cluster")
 
 
-COMMANDS = (
-    Command(
-        name="allow-dockerfile",
-        summary="let a stack build Dockerfiles on the cluster",
-        arguments=_add_arguments,
-        run=_allow_dockerfile,
-    ),
-)
+COMMANDS = (_allow_dockerfile,)

@@ -8,9 +8,13 @@ from collections.abc import Iterator
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_format_flags
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_format_flags,
+)
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.features.applications.workflows import domains
@@ -36,6 +40,9 @@ def _add_domain_arguments(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser, is_app=True)
 
 
+@declare_command(
+    "domain", "add, remove, or list the domains at which an application serves HTTPS", _add_domain_arguments
+)
 async def _run_domain(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     is_list, output = flags.action in {None, "ls", "list"}, context.output
     if is_list == bool(flags.hosts):
@@ -82,6 +89,9 @@ def _add_maintenance_arguments(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser, is_app=True)
 
 
+@declare_command(
+    "maintenance", "respond to an application's visitors with status 503, or stop that", _add_maintenance_arguments
+)
 async def _run_maintenance(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     app, output = await resolve_app(context, flags, is_read_only=flags.mode is None), context.output
     if flags.mode is None:
@@ -96,16 +106,6 @@ async def _run_maintenance(context: Context, flags: argparse.Namespace) -> Comma
 
 
 COMMANDS = (
-    Command(
-        name="domain",
-        summary="add, remove, or list the domains at which an application serves HTTPS",
-        arguments=_add_domain_arguments,
-        run=_run_domain,
-    ),
-    Command(
-        name="maintenance",
-        summary="respond to an application's visitors with status 503, or stop that",
-        arguments=_add_maintenance_arguments,
-        run=_run_maintenance,
-    ),
+    _run_domain,
+    _run_maintenance,
 )

@@ -11,8 +11,12 @@ from collections.abc import Iterator
 
 from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_format_flags, add_list_output_flags
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    add_format_flags,
+    add_list_output_flags,
+)
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.app_info import AppInfo, fetch_app_info, list_apps
 from swarmbus.features.releases.interface.values import format_commit
@@ -23,6 +27,7 @@ from swarmbus.kit.model.syntax.time_format import format_timestamp
 HEADER = ("NAME", "STATUS", "URL", "PROCESSES", "RELEASE", "COMMIT")
 
 
+@declare_command("ls", "list applications", add_list_output_flags, aliases=("list",))
 async def _list_apps(context: Context, flags: argparse.Namespace) -> None:
     apps = await list_apps(context)
     rows = [
@@ -48,6 +53,7 @@ def _add_info_arguments(parser: CommandParser) -> None:
     add_format_flags(parser, "-f")
 
 
+@declare_command("info", "show an application's URL, release, processes, and databases", _add_info_arguments)
 async def _show_app(context: Context, flags: argparse.Namespace) -> None:
     app, release = await fetch_app_info(context, await resolve_app(context, flags, is_read_only=True)), ""
     if last := app.release:
@@ -82,6 +88,11 @@ def _format_deployers(app: AppInfo) -> str:
     return ", ".join(("admins", *(("operators of the stack",) if app.operators is None else app.operators)))
 
 
+@declare_command(
+    "open",
+    "print an application's URL, and open it in a browser",
+    lambda parser: add_app_argument(parser, positional=True),
+)
 async def _open_app(context: Context, flags: argparse.Namespace) -> None:
     app = await fetch_app_info(context, await resolve_app(context, flags, is_read_only=True))
     if not app.url:
@@ -97,17 +108,7 @@ async def _open_app(context: Context, flags: argparse.Namespace) -> None:
 
 
 COMMANDS = (
-    Command(name="ls", summary="list applications", arguments=add_list_output_flags, run=_list_apps, aliases=("list",)),
-    Command(
-        name="info",
-        summary="show an application's URL, release, processes, and databases",
-        arguments=_add_info_arguments,
-        run=_show_app,
-    ),
-    Command(
-        name="open",
-        summary="print an application's URL, and open it in a browser",
-        arguments=lambda parser: add_app_argument(parser, positional=True),
-        run=_open_app,
-    ),
+    _list_apps,
+    _show_app,
+    _open_app,
 )

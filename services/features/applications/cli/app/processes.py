@@ -5,9 +5,13 @@ from __future__ import annotations
 import argparse
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_repeatable_flag
+from swarmbus.cli.framework.parser import (
+    CommandParser,
+    UsageError,
+    add_repeatable_flag,
+)
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
 from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
@@ -26,6 +30,7 @@ def _add_scale_arguments(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser, is_app=True)
 
 
+@declare_command("scale", "set the number of tasks of an application's processes", _add_scale_arguments)
 async def _scale(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     sizes = {}
     for entry in flags.sizes:
@@ -65,10 +70,5 @@ COMMANDS = (
         arguments=_add_restart_arguments,
         run=_restart,
     ),
-    Command(
-        name="scale",
-        summary="set the number of tasks of an application's processes",
-        arguments=_add_scale_arguments,
-        run=_scale,
-    ),
+    _scale,
 )

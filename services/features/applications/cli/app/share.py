@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
@@ -19,6 +19,7 @@ def _add_arguments(parser: CommandParser) -> None:
     add_deploy_wait_flags(parser, is_app=True)
 
 
+@declare_command("share", "let the stack's operators deploy and manage an application", _add_arguments)
 async def _share_app(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.features.applications.workflows.sharing import share_app  # noqa: PLC0415 - loads the leader's rules
 
@@ -38,11 +39,4 @@ async def _share_app(context: Context, flags: argparse.Namespace) -> CommandExit
     return CommandExitCode.OK
 
 
-COMMANDS = (
-    Command(
-        name="share",
-        summary="let the stack's operators deploy and manage an application",
-        arguments=_add_arguments,
-        run=_share_app,
-    ),
-)
+COMMANDS = (_share_app,)
