@@ -44,7 +44,7 @@ EXCEPTIONS = {
     "kit/model/previous_release/status_parsing.py": "reads a status without a typed reason",
     "kit/model/status/status_text.py": "classifies text for display, and finds a canary that is paused without evidence",
     "kit/model/status/finding_text.py": "shortens findings for display",
-    "kit/model/storage/backup_messages.py": "reads the results of backup tasks, which have no fields",
+    "kit/model/status/backup_messages.py": "reads the results of backup tasks, which have no fields",
     "web/dashboard/format.js": "finds the warnings in a command's output",
     "features/releases/static/rollback.js": "selects lines and flags from a command's output",
     "kit/model/status/short_references.py": "shortens IDs in any printed line, except in commands",

@@ -8,8 +8,8 @@ from typing import Final
 
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import TaskSpec
+from swarmbus.kit.model.status.backup_messages import reports_live_sqlite
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
-from swarmbus.kit.model.storage.backup_messages import reports_live_sqlite
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, is_background_copy
 
 SAVE: Final = ("swarmctl", "volume", "save")

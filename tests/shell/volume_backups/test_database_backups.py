@@ -20,7 +20,7 @@ from swarmbus.features.volume_backups.programs.restoring import restore_snapshot
 from swarmbus.features.volume_backups.records import PREFERS_DUMP
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.storage.backup_messages import parse_dump_path, reports_inconsistency
+from swarmbus.kit.model.status.backup_messages import parse_dump_path, reports_inconsistency
 from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, MESSAGE_FILE, UNUSED_FILE
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_job import Job

@@ -16,6 +16,7 @@ from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import NodeStatus, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.previous_release.status_compatibility import omit_unsupported_reason
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
+from swarmbus.kit.model.status.backup_messages import parse_restore_test_failure
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason, describe_reason
 from swarmbus.kit.model.status.status_reasons import (
     get_node_reason,
@@ -24,7 +25,6 @@ from swarmbus.kit.model.status.status_reasons import (
     get_update_reason,
 )
 from swarmbus.kit.model.status.status_text import format_reason, with_update_reason
-from swarmbus.kit.model.storage.backup_messages import parse_restore_test_failure
 
 TASK = Task(id=TaskId("t"), service_id=ServiceId("s"), spec_version=1)
 TASK_FAILED = UpdateReason(code=ReasonCode.TASK_FAILED, task_id="t1", task_name="web.1 on n2", detail="exit code 3")

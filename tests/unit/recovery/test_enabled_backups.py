@@ -30,7 +30,7 @@ from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Global, Mount, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import MountType, TaskState
-from swarmbus.kit.model.storage.backup_messages import format_inconsistency
+from swarmbus.kit.model.status.backup_messages import format_inconsistency
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create

@@ -31,7 +31,7 @@ from swarmbus.kit.model.specs import (
     VolumeCopy,
 )
 from swarmbus.kit.model.states import Availability, NodeState, RestartCondition, TaskState
-from swarmbus.kit.model.storage.backup_messages import format_inconsistency
+from swarmbus.kit.model.status.backup_messages import format_inconsistency
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES
 from swarmbus.kit.model.workloads.system_tasks import find_system_volume, is_system_volume

@@ -33,7 +33,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.objects import Config, SavedVolume, Secret, Service
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ReplicatedJob, SecretSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, TaskState
-from swarmbus.kit.model.storage.backup_messages import format_inconsistency
+from swarmbus.kit.model.status.backup_messages import format_inconsistency
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.kit.state.transaction import build_update_op, create

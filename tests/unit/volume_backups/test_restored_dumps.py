@@ -18,7 +18,7 @@ from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import LocalVolume, SavedVolume, Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.backup_messages import format_inconsistency
+from swarmbus.kit.model.status.backup_messages import format_inconsistency
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.operations.context import Context
 from tests.support.paths import ROOT

@@ -15,7 +15,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState
-from swarmbus.kit.model.storage.backup_messages import was_stopped_for_backup
+from swarmbus.kit.model.status.backup_messages import was_stopped_for_backup
 from swarmbus.kit.model.value import Value
 
 

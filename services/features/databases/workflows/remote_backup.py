@@ -60,9 +60,9 @@ from swarmbus.kit.model.paused_activities import Activity, format_resume_command
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.kit.model.status.backup_messages import parse_conflicting_snapshot
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.remedy import swarmctl
-from swarmbus.kit.model.storage.backup_messages import parse_conflicting_snapshot
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
 from swarmbus.kit.model.value import Value

@@ -26,7 +26,7 @@ from swarmbus.features.volume_backups.system_tasks import Backup, is_same_reposi
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
 from swarmbus.kit.model.states import Availability, TaskState
-from swarmbus.kit.model.storage.backup_messages import format_backup_reason
+from swarmbus.kit.model.status.backup_messages import format_backup_reason
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent

@@ -42,7 +42,7 @@ from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT, P
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.storage.backup_messages import format_branch_choices, format_inconsistency
+from swarmbus.kit.model.status.backup_messages import format_branch_choices, format_inconsistency
 from swarmbus.kit.model.storage.volume_copies import RESTORING_PREFIX, RESULT, VOLUME_PATH_VARIABLE
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.files import make_directory, sync_directory, sync_file_system, write_atomic

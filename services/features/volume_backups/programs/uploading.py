@@ -54,8 +54,8 @@ from swarmbus.features.volume_backups.programs.upload_slots import count_upload_
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
+from swarmbus.kit.model.status.backup_messages import format_branch_conflict, format_inconsistency
 from swarmbus.kit.model.storage import volume_copies
-from swarmbus.kit.model.storage.backup_messages import format_branch_conflict, format_inconsistency
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.runtime.files import write_atomic
 

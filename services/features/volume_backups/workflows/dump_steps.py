@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Sequence
 
 from swarmbus.features.volume_backups.records import DUMP_COMMAND
-from swarmbus.kit.model.storage.backup_messages import parse_dump_path, parse_dump_tools
+from swarmbus.kit.model.status.backup_messages import parse_dump_path, parse_dump_tools
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 
 _LOAD_COMMANDS = {

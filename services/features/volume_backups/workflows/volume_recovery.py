@@ -36,9 +36,9 @@ from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.backup_messages import reports_inconsistency
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.status.volume_availability import find_available_copy, get_volume_node_name
-from swarmbus.kit.model.storage.backup_messages import reports_inconsistency
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
     can_mount_volume,

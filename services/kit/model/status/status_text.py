@@ -1,4 +1,4 @@
-"""Formats the text that a status has beside its typed reason.
+"""Formats the text that a status has in addition to its typed reason.
 
 Users and version 0.5.0 read that text, and ``tests/unit/kit/test_reasons.py`` pins it.
 """

@@ -19,7 +19,7 @@ _DUMP: Final = compile_lazily(r", but it also has a dump in the file '(.+)'(?: \
 def format_inconsistency(databases: str, dump: str = "", tools: Sequence[str] = ()) -> str:
     """Return a task's warning or error about a snapshot of live database files.
 
-    The text is stored in the task's status, because managers of 0.3.0 can't store a field for it. The functions
+    The text is stored in the task's status, because managers of 0.5.0 can't store a field for it. The functions
     below read it.
     """
     text = f"{_INCONSISTENT}: it has the files of {databases}, which can be corrupt after a restore"
