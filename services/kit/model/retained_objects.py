@@ -101,7 +101,7 @@ def check_label_change(noun: str, old: Annotations, new: Annotations) -> None:
 
 
 def format_retained_label(owner_type: str, owner: str) -> str:
-    """Return the label value of a retained object. Release 0.4.0 requires the form of a command."""
+    """Return the label value of a retained object. It is the command that removes the owner."""
     return f"swarmctl {owner_type} rm {owner}"
 
 

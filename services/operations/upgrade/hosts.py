@@ -43,6 +43,7 @@ from swarmbus.operations.upgrade.plan import (
     TargetRelease,
     find_restart_blocker,
     find_upgrade_blocker,
+    find_version_blocker,
     has_rejoined,
     upgrade_sort_key,
 )
@@ -61,7 +62,10 @@ async def discover_node_hosts(
     Changes nothing on the hosts. Raises a SwarmError that lists all problems.
     """
     named = [await context.client.nodes.get(ref) for ref in refs]
-    nodes = named or [node for node in await context.client.nodes.list() if not node.status.archived]
+    members = [node for node in await context.client.nodes.list() if not node.status.archived]
+    nodes = named or members
+    if why := find_version_blocker(members, {node.id for node in nodes}):
+        raise FailedPrecondition(why)
     given: dict[NodeId, str] = {}
     for text in targets:
         ref, _, target = text.partition("=")

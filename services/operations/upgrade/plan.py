@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.previous_release.wire_names import VERSION_CAPABILITIES
 from swarmbus.kit.model.states import NodeState, Reachability, Role
 from swarmbus.kit.model.status.node_status_messages import format_node_name, format_node_state
 from swarmbus.operations.provision.install_archive import TargetPlatform, find_unsupported_reason
@@ -79,6 +80,19 @@ def find_restart_blocker(node: Node, others: Iterable[Node]) -> str:
         if unavailable:
             return f"{', '.join(unavailable)} cannot vote, so {format_node_name(node)} must keep running"
     return ""
+
+
+def find_version_blocker(nodes: Iterable[Node], selected: Container[NodeId]) -> str:
+    """Return why a cluster is too old for a rolling upgrade, or an empty string. A selected worker can have any version."""
+    remaining = (
+        node for node in nodes if has_rejoined(node) and (node.role is Role.MANAGER or node.id not in selected)
+    )
+    names = [
+        format_node_name(node) for node in remaining if VERSION_CAPABILITIES[-1] not in node.description.engine.plugins
+    ]
+    if not names:
+        return ""
+    return f"upgrade {', '.join(names)} to 0.5.0 first, with that version's swarmctl: a rolling upgrade cannot skip it"
 
 
 def find_upgrade_blocker(node: RunningNode, release: TargetRelease) -> str:

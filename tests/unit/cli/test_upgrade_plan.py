@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import ManagerStatus, Node, NodeDescription, NodeStatus
+from swarmbus.kit.model.objects import EngineDescription, ManagerStatus, Node, NodeDescription, NodeStatus
 from swarmbus.kit.model.states import NodeState, Reachability, Role
 from swarmbus.operations.provision.install_archive import detect_local_platform
 from swarmbus.operations.provision.remote_host import RemoteHost
@@ -21,6 +21,7 @@ from swarmbus.operations.upgrade.plan import (
     TargetRelease,
     find_restart_blocker,
     find_upgrade_blocker,
+    find_version_blocker,
     upgrade_sort_key,
 )
 from tests.support.inputs.node_messages import format_restarting_message
@@ -193,3 +194,12 @@ def test_node_needs_upgrade_when_dependency_differs_in_same_release() -> None:
 @pytest.mark.parametrize("hostname", ["other@build.test:2222", "build.test:2222", "-oProxyCommand=x", "localhost"])
 def test_reported_host_name_cannot_choose_ssh_user_port_or_option(hostname: str) -> None:
     assert list_ssh_targets(node(hostname), {}, "") == []
+
+
+def test_rolling_upgrade_cannot_skip_previous_version() -> None:
+    manager, worker, down = node("m", votes=True), node("w"), node("d", state=NodeState.DOWN)
+    assert "upgrade m to 0.5.0 first" in find_version_blocker([manager, worker], {"m", "w"})
+    engine = EngineDescription(plugins=("Gateway/sites",))
+    manager = replace(manager, description=replace(manager.description, engine=engine))
+    assert "upgrade w to 0.5.0 first" in find_version_blocker([manager, worker], {"m"})
+    assert find_version_blocker([manager, worker, down], {"m", "w"}) == ""

@@ -1,4 +1,4 @@
-"""The strings that 0.5.0 expects from its peers, and that this version only writes."""
+"""The strings that 0.5.0 expects from its peers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ VERSION_CAPABILITIES: Final = (
     "Gateway/request-log",
     "Gateway/sites",
 )
-"""Every node reports these with its capabilities. A 0.5.0 leader or client avoids a node that lacks one."""
+"""Every node reports these with its capabilities. A 0.5.0 leader or client avoids a node that lacks one.
+
+The last one is new in 0.5.0.
+"""
 
 SCHEMA_NAMES: Final[Mapping[str, str]] = {"CreatedTasks": "Births", "UpdatedTasks": "Turns", "StatusColumns": "Seen"}
 """The names under which Raft members know renamed classes. A member takes a different name for a missing type."""

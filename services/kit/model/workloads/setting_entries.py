@@ -1,7 +1,7 @@
 """Stores an application's settings as entries of its variables record. Does no I/O.
 
-A key starts with ``@`` and has no slash, so version 0.4.0 retains it, and reads it as neither a variable nor an
-attachment request. Viewers can read only keys, so a key has everything that they may see.
+A key starts with ``@`` and has no slash, so it is neither a variable nor an attachment request. Viewers can read only
+keys, so a key has everything that they may see.
 """
 
 from __future__ import annotations
