@@ -6,10 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
-from swarmbus.kit.model.ids import ServiceId
+from swarmbus.features.volume_backups.records import STORE as STORE_COMMAND
+from swarmbus.features.volume_backups.spec.destinations import STORE_VOLUME
+from swarmbus.features.volume_backups.system_tasks import BackupStore
+from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Placement, ServiceSpec
-from swarmbus.kit.model.task_declarations import read_declaration
+from swarmbus.kit.model.task_declarations import declare_system_task, read_declaration
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.model.workloads.stack_image_store import build_stack_store_spec
@@ -55,3 +58,12 @@ def test_task_from_before_change_of_constraints_stays_up_to_date() -> None:
 def test_template_that_an_operator_can_write_is_not_declared(spec: ServiceSpec) -> None:
     service = Service(id=ServiceId("s"), spec=spec)
     assert upgrade_object(service) is service
+
+
+def test_backup_store_in_volume_keeps_its_path_after_its_node_was_replaced() -> None:
+    command = (*STORE_COMMAND, '{{.Task.Port "backups"}}', "{{.Task.Volume}}/repositories")
+    kind = BackupStore(node_id=NodeId("old"), path=STORE_VOLUME)
+    spec = declare_system_task(with_container(UNDECLARED, command=command), kind)
+    moved = replace(spec, task=replace(spec.task, placement=Placement(constraints=("node.id==new",))))
+    service = upgrade_object(Service(id=ServiceId("s"), spec=moved))
+    assert read_declaration(service.spec.task, {kind.KIND: BackupStore}) == replace(kind, node_id="new")

@@ -25,7 +25,8 @@ def recognize_command(task: TaskSpec) -> tuple[str, dict[str, Any]]:
     program, arguments = command[:3], command[3:]
     if copy is None:
         if program == ("swarmctl", "volume", "store"):
-            return "backup-store", {"node_id": find_required_node(task), "path": command[-1]}
+            path = "@volume" if command[-1] == "{{.Task.Volume}}/repositories" else command[-1]
+            return "backup-store", {"node_id": find_required_node(task), "path": path}
         return next((kind for known, kind in _KINDS_WITHOUT_PARAMETERS.items() if known == program), ""), {}
     volume = VolumeKey(engine=copy.engine, name=copy.name)
     if copy.moves_to:
