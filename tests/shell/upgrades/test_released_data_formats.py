@@ -36,6 +36,7 @@ from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, with_meta
 from swarmbus.kit.state.transaction import Transaction
+from swarmbus.migrations.steps import STEPS, DiskStep
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.cluster_backup.file import decrypt_backup
 from swarmbus.raft.shell.inspection import RaftFileInspector
@@ -100,6 +101,41 @@ def test_released_state_directory_and_backup_load_with_same_objects(sample: Path
     assert bool(ends) == bool(task_count)
     for prepared in directory.glob("worker/process/*/prepared.json"):
         msgspec.json.decode(prepared.read_bytes(), type=PreparedTaskRecord)
+
+
+@pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.name)
+def test_next_leader_finishes_migration_after_any_write_and_replaces_no_task(sample: Path, tmp_path: Path) -> None:
+    inspection = RaftFileInspector(extract_state_directory(sample, tmp_path))
+    store = inspection.replay_log(inspection.log.entries.last_index).state
+
+    def list_current_tasks() -> list[str]:
+        """Compare the templates exactly, because a 0.5.0 leader doesn't ignore the declaration."""
+        return [
+            task.id
+            for service in store.services.values()
+            for task in store.tasks_of_service(service.id).values()
+            if (template := store.spec(service.id, task.spec_version)) and template.task == service.spec.task
+        ]
+
+    current, writes = list_current_tasks(), plan_migration(store)
+    for number, ops in enumerate(writes, 1):
+        store.apply(Transaction(client="migration", sequence=number, at=1.0, ops=tuple(ops)))
+        assert sorted(x[0].id for x in plan_migration(store)) == sorted(x[0].id for x in writes[number:])
+        assert list_current_tasks() == current
+
+
+@pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sample.name)
+def test_disk_steps_accept_released_state_directory_and_change_it_only_once(sample: Path, tmp_path: Path) -> None:
+    directory = extract_state_directory(sample, tmp_path)
+    (directory / "worker").mkdir(exist_ok=True)  # The supervisor does this first.
+
+    def migrate() -> dict[Path, tuple[int, bytes]]:
+        for step in STEPS:
+            if isinstance(step, DiskStep):
+                step.upgrade(directory)
+        return {x: (x.lstat().st_mode, x.read_bytes() if x.is_file() else b"") for x in directory.rglob("*")}
+
+    assert migrate() == migrate()
 
 
 @pytest.mark.parametrize(
