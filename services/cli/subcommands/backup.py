@@ -31,6 +31,7 @@ from swarmbus.kit.runtime.text_files import format_secret_path, read_text
 from swarmbus.kit.state.tables import Table, get_unique_name
 from swarmbus.operations.cluster_backup.content import BackupContent, assemble_backup_content
 from swarmbus.operations.cluster_backup.file import (
+    NONINTERACTIVE_CHARS_MIN,
     PASSPHRASE_VARIABLE,
     SALT_BYTES,
     decrypt_backup,
@@ -42,12 +43,6 @@ BYTE_ORDER_MARK = "\ufeff"
 NAMES_MAX = 10
 PASSPHRASE_CHARS_MIN = 12
 """The minimum length of a passphrase that is typed for a new backup."""
-NONINTERACTIVE_CHARS_MIN = 8
-"""The minimum length of a passphrase from a file or the environment.
-
-It is lower than ``PASSPHRASE_CHARS_MIN``, so that scheduled backups with a short passphrase get a warning instead of
-failing.
-"""
 
 
 def _add_backup_file_arguments(parser: CommandParser) -> None:

@@ -27,6 +27,11 @@ from swarmbus.kit.wire import codec
 
 FORMAT = "swarmbus-backup"
 PASSPHRASE_VARIABLE = "SWARMBUS_BACKUP_PASSPHRASE"
+NONINTERACTIVE_CHARS_MIN = 8
+"""The minimum length of a passphrase from a file or the environment.
+
+It is lower than that of a typed one, so that scheduled backups with a short passphrase get a warning instead of failing.
+"""
 SALT_BYTES = 16
 COST = 1 << 17
 """The scrypt cost for new files. Each passphrase guess takes 128 MiB of memory and a few tenths of a second."""
