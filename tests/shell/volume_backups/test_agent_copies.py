@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import tracemalloc
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -42,6 +44,22 @@ def test_offline_backup_reads_volume_in_place_when_parent_directory_is_read_only
             volume.parent.chmod(0o755)
     copies.with_copy_environment.assert_called_once_with(bundle, volume)
     inner.start.assert_awaited_once()
+
+
+def test_failed_clone_does_not_keep_its_errors_in_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a file system without clones, cp prints an error for each file of the volume."""
+    (volume := tmp_path / "data").mkdir()
+    (tmp_path / "cp").write_text("#!/bin/sh\nhead -c 16000000 /dev/zero >&2\nexit 1\n")
+    (tmp_path / "cp").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    copy = VolumeCopy(name="data", stop=True)
+    controller = VolumeCopyController(AsyncMock(), Mock(id="task"), copy, Mock(), is_background=False)
+    tracemalloc.start()
+    try:
+        assert asyncio.run(controller._clone_directory(volume)) == volume
+        assert tracemalloc.get_traced_memory()[1] < 8_000_000
+    finally:
+        tracemalloc.stop()
 
 
 HOOKS = VolumeCopy(name="data", before="dump", after="tidy")

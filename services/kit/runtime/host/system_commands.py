@@ -51,11 +51,7 @@ async def run(program: str, *arguments: str, input_text: str = "", namespace: st
 
 
 async def run_program(
-    command: Sequence[str],
-    timeout_s: float | None,
-    *,
-    stdin: bytes | int = DEVNULL,
-    env: Mapping[str, str] | None = None,
+    command: Sequence[str], timeout_s: float, *, stdin: bytes | int = DEVNULL, env: Mapping[str, str] | None = None
 ) -> CompletedProcess[str]:
     """Run a program until it exits. A timeout or a cancellation kills it. Raises TimeoutError or OSError.
 
