@@ -6,9 +6,9 @@ report it like any other unreadable file.
 
 from __future__ import annotations
 
+import codecs
 import errno
 import io
-import json
 import os
 import re
 import sys
@@ -22,6 +22,7 @@ FILE_BYTES_MAX: Final = 32 << 20
 """The default limit, which is enough for the lock files of large projects."""
 LINE_CHARACTERS_MAX: Final = 64 << 10
 _CHUNK_BYTES: Final = 1 << 20
+_UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _ROOT: Final[ContextVar[Path | None]] = ContextVar("root", default=None)
 
 
@@ -83,7 +84,8 @@ def read_input_line() -> str:
         # The encoding can be set only before the first read. After that, this call fails without blocking.
         with suppress(io.UnsupportedOperation):
             stdin.reconfigure(encoding=stdin.encoding, errors=stdin.errors)
-            stdin.reconfigure(encoding=json.detect_encoding(stdin.buffer.peek()), errors=stdin.errors)
+            if stdin.buffer.peek(2).startswith(_UTF16_MARKS):
+                stdin.reconfigure(encoding="utf-16")
     try:
         line = stdin.readline(LINE_CHARACTERS_MAX + 1).removeprefix("\ufeff")
     except UnicodeDecodeError:
@@ -111,7 +113,8 @@ def _file_too_large_error(limit: int) -> OSError:
 
 def decode_bytes(content: bytes, errors: str = "replace") -> str:
     """Return text without its byte order mark. By default, the caller's parser reports any invalid content."""
-    return content.decode(json.detect_encoding(content), errors)
+    # json.detect_encoding would misread UTF-8 that has a null byte at its start.
+    return content.decode("utf-16" if content.startswith(_UTF16_MARKS) else "utf-8-sig", errors)
 
 
 def decode_text(content: bytes) -> str:

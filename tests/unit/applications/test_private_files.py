@@ -20,6 +20,7 @@ KEY = PEM_TEMPLATE.format("RSA PRIVATE")
         ("deploy", "\n" + PEM_TEMPLATE.format("PRIVATE")),
         ("site.pem", "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n" + KEY),
         ("account.json", '{"type": "service_account", "private_key": "' + KEY.replace("\n", "\\n") + '"}'),
+        ("site.key", "\0\x10" + KEY),
         ("mine.ppk", "PuTTY-User-Key-File-3: ssh-ed25519"),
         ("site.P12", "x"),
         (".npmrc", "//registry.example.org/:_authToken=npm_123"),

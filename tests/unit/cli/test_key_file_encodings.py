@@ -15,7 +15,7 @@ from swarmbus.client.external_ca import read_external_ca
 from swarmbus.kit.model.ids import ClusterId
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.runtime.text_files import read_input_line
+from swarmbus.kit.runtime.text_files import decode_text, read_input_line
 from swarmbus.web.shell.app import _read_token_file
 
 with_encodings = pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
@@ -49,6 +49,12 @@ def test_input_lines_with_byte_order_mark_are_read(monkeypatch: pytest.MonkeyPat
     stream = io.BufferedReader(io.BytesIO(encode_with_mark("token\r\nkey\r\n", encoding)))
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(stream, encoding="utf-8"))
     assert [read_input_line().strip() for _ in range(2)] == ["token", "key"]
+
+
+@pytest.mark.parametrize("text", ["a\0", "\0TOKEN=one\n", "p\0ssword1\n", "\0\0\0\0KEY=one\n"])
+def test_null_byte_does_not_change_encoding(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BufferedReader(io.BytesIO(text.encode())), encoding="utf-8"))
+    assert decode_text(text.encode()) == read_input_line() == text
 
 
 def test_certificate_secret_in_utf16_is_rejected_with_its_encoding() -> None:
