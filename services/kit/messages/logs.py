@@ -63,8 +63,7 @@ class LogOptions(Value, frozen=True, kw_only=True):
     grep_tail: int = -1
     """The number of most recent matching lines per task. -1 means all.
 
-    This is separate from ``tail`` because a node that doesn't support ``grep`` must send all lines, for the client to
-    search.
+    This is separate from ``tail`` because the driver applies ``tail`` before the agent applies ``grep``.
     """
     requests: bool = False
     """Whether to send the HTTP requests that gateways received for the selected services, instead of task output."""

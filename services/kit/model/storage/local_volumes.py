@@ -26,12 +26,10 @@ from swarmbus.kit.model.value import Value
 
 PIN_LABEL = "swarmbus.keep"
 """The mount label that controls pinning: ``yes`` pins the volume, and ``no`` lets its tasks run on any node."""
-NO_PIN_OPTION = "volume-pin=no"
-"""The option in a volume notice. A caller with another syntax for mounts replaces it."""
 BACKGROUND_COPY_LABEL = "swarmbus.background-copy"
 """The container label of a backup that the leader maintains for as long as its volume is pinned."""
 NO_PIN_OPTION = "volume-pin=no"
-"""The mount option that disables pinning, for a volume that is only a cache."""
+"""The mount option that disables pinning, as for a cache. A caller with another syntax replaces it in a notice."""
 DOCKER = "docker"
 """The only task driver whose container engine manages volumes. For other drivers, the node manages a directory."""
 NODE_ENGINE_NAME = "node"
