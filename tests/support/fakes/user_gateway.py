@@ -25,7 +25,7 @@ class FakeGateway:
         for method in METHODS:
             if method.owner is Owner.DISPATCHER and method.roles:
                 if isinstance(method, Call):
-                    table.forward_call(method, self.take)
+                    table.forward_call(method, self.take, self._open)
                 elif isinstance(method, Feed):
                     table.forward_feed(method, self._open)
         return table
