@@ -78,12 +78,10 @@ def _has_own_source(view: StoreView, database: Database) -> bool:
 
 
 def _list_jobs(view: StoreView, destination: ClusterDestination) -> Iterator[ServiceSpec]:
-    permanent = _list_permanent(view)
-    servers = [server for server, _ in permanent]
-    for server, database in permanent:
+    for server, database in _list_permanent(view):
         if _is_being_filled(server, database) or not _has_own_source(view, database):
             continue
-        terms = history.read_terms(database, servers)
+        terms = history.read_terms(database)
         # The server's ID outlasts promotions and recoveries, and unlike the first term, no operator can choose it.
         tags = build_copy_tags(database, terms, since=terms[-1].since, history=server.id)
         copy, env = VolumeCopy(name=tags.volume), {records.EXTRA_TAGS: ",".join(tags.format())}

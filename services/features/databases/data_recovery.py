@@ -130,7 +130,7 @@ class _Search:
     async def find_copy(self, item: DataItem) -> DataItem | None:
         """Return the item with its copy, if it has one. Raises DataLoss if the copies are damaged."""
         database = self.saved.database
-        terms = history.read_terms(database, self.saved.services)
+        terms = history.read_terms(database)
         versions = recovery_points.map_runtimes(database, self.saved.services)
         for source in self._sources:
             copies, at = await self._list_copies(source, database.name), source.limit_time(self.at)

@@ -184,7 +184,7 @@ class Database(Value, frozen=True, kw_only=True):
     locale: str = ""
     """The ICU locale with which the data was created or imported, or empty to sort by code point."""
     is_reloadable: bool = False
-    """Whether the server's tasks get the roles and the settings. Adding that to a server of 0.4.0 restarts it."""
+    """Unread. Without it, 0.5.0 removes the variable with the configuration, which restarts the server."""
     alternates_logins: bool = False
     """Whether attached services choose their login by the password, as they do from the first rotation on."""
     next_password_hash: str = ""

@@ -60,7 +60,7 @@ def _plan_from_progress(directory: Path) -> UploadPlan:
         written_at = (directory / PROGRESS_FILE).lstat().st_mtime
         progress = decode_progress(_read_regular_file(directory / PROGRESS_FILE))
     now = SystemClock().wall()
-    if progress is None:  # An archiver of 0.4.0 keeps running after its node's upgrade.
+    if progress is None:  # The file is missing or malformed, which must not stop the backups.
         return UploadPlan(as_of=min(now, _find_last_write(directory)))
     if not progress.periods:
         return _SKIPPED

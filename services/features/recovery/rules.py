@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec.structs import replace
-
 from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
 from swarmbus.features.recovery.core.progress import PROGRESS_NAME, decode_progress
 from swarmbus.features.recovery.core.settings import find_resource, find_settings, read_master_key
@@ -14,21 +12,10 @@ from swarmbus.features.recovery.records import (
     DATA_KEY_SECRET,
     MASTER_KEY_SECRET,
     Mode,
-    Settings,
-    decode_record,
-    encode_record,
 )
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.objects import Object, Resource, Secret
+from swarmbus.kit.model.objects import Resource, Secret
 from swarmbus.kit.state.view import StoreView
-
-
-def _pause_restored_backups(obj: Object, _: float) -> Object:
-    """Keep a cluster that is restored from a file out of the repositories of the original, which may still run."""
-    settings = decode_record(obj, Settings)
-    if settings is None or settings.mode is not Mode.ENABLED or not isinstance(obj, Resource):
-        return obj
-    return replace(obj, spec=encode_record(replace(settings, mode=Mode.RESTORED)))
 
 
 def _protect_keys(view: StoreView, secret: Secret) -> None:
@@ -70,7 +57,6 @@ def _is_recovering(view: StoreView) -> bool:
 PART: Final = RulesPart(
     is_restoring=_is_recovering,
     list_recorded_images=_list_held_images,
-    restore_object=_pause_restored_backups,
     check_secret_change=_protect_keys,
     find_system_secrets=_find_credentials,
 )

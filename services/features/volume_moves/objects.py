@@ -4,14 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from swarmbus.features.volume_moves.system_tasks import (
-    MOVE_SECRET,
-    RECEIVE,
-    SEND,
-    MoveReceive,
-    MoveSend,
-    is_move_secret_name,
-)
+from swarmbus.features.volume_moves.system_tasks import RECEIVE, SEND, MoveReceive, MoveSend, is_move_secret_name
 from swarmbus.kit.model.objects_part import ObjectsPart, SystemSecretType
 
 PART: Final = ObjectsPart(
@@ -19,6 +12,6 @@ PART: Final = ObjectsPart(
     task_commands=(SEND, RECEIVE),
     system_secrets=(
         # Match by name, because a move's secret is created before its services.
-        SystemSecretType(purpose="authenticates volume moves", name=MOVE_SECRET, matches_name=is_move_secret_name),
+        SystemSecretType(purpose="authenticates volume moves", matches_name=is_move_secret_name),
     ),
 )

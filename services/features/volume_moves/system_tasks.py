@@ -26,16 +26,8 @@ class _MoveTask(VolumeTask, frozen=True, kw_only=True):
     IS_CANCELED_BY_PIN: ClassVar[bool] = True
 
     def list_own_secret_ids(self, task: TaskSpec) -> list[SecretId]:
-        """Return the secret that was created for this move.
-
-        Older clients use one secret named ``MOVE_SECRET`` for all moves. A secret with that name could belong to a
-        user, so it is never included.
-        """
-        return [
-            each.secret_id
-            for each in task.container.secrets
-            if each.target.name == MOVE_SECRET and each.secret_name != MOVE_SECRET
-        ]
+        """Return the secret that was created for this move."""
+        return [each.secret_id for each in task.container.secrets if each.target.name == MOVE_SECRET]
 
 
 class MoveSend(_MoveTask, frozen=True, kw_only=True):

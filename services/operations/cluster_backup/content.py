@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import islice
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.model.objects import Extension, Object, Resource, Service
-from swarmbus.kit.state.tables import Table, decode_object, get_unique_name
-from swarmbus.migrations.steps import upgrade_object
+from swarmbus.kit.state.tables import Table, decode_object, encode_object, get_unique_name
+from swarmbus.migrations.steps import upgrade_objects
 
 
 class BackupContent(Struct, frozen=True, kw_only=True):
@@ -40,9 +42,14 @@ def assemble_backup_content(parts: Sequence[BackupItem]) -> BackupContent:
     if len(stored) != first.total or any(part.version != first.version for part in parts):
         raise FailedPrecondition(f"the backup has {len(stored)} of {first.total} objects, or mixes several versions")
     try:
-        objects = tuple(upgrade_object(decode_object(Table(each.table), each.object)) for each in stored)
+        decoded = [decode_object(Table(each.table), each.object) for each in stored]
     except (ValueError, msgspec.MsgspecError) as error:
         raise FailedPrecondition(f"the backup contains an invalid cluster object: {error}") from None
+    objects = tuple(upgrade_objects(decoded))
+    # The leader gets one part at a time, so its own conversion can't read the services in the other parts.
+    versions = zip(stored, decoded, objects, strict=True)
+    converted = (each if new is old else replace(each, object=encode_object(new)) for each, old, new in versions)
+    parts = [replace(part, objects=tuple(islice(converted, len(part.objects)))) for part in parts]
     content = BackupContent(
         version=first.version, cluster_id=first.cluster_id, at=first.at, parts=tuple(parts), objects=objects
     )

@@ -61,7 +61,7 @@ class Bucket:
     def upload(self, cluster: Cluster, name: str = "prod", **changes: Any) -> str:
         """Copy a database as its job does, and let two minutes pass."""
         database, server = cluster.databases[name], cluster.service(name)
-        tags = build_copy_tags(database, history.read_terms(database, [server]), since=0.0, history=server.id)
+        tags = build_copy_tags(database, history.read_terms(database), since=0.0, history=server.id)
         periods = format_periods_tag((Period(start=100.0, end=cluster.now - 2),))
         snapshot = Snapshot(
             id=f"{next(self._numbers):0<64}",
@@ -274,7 +274,7 @@ def test_second_recovery_starts_database_whose_download_failed(bucket: Bucket) -
 def test_recovery_uses_neither_copy_of_namesake_nor_confined_copy(bucket: Bucket) -> None:
     lost = build_cluster(create("prod"))
     bucket.upload(lost)
-    terms = history.read_terms(lost.databases["prod"], ())
+    terms = history.read_terms(lost.databases["prod"])
     lost.run(lambda context: removal.remove_database(context, "prod"), create("prod"))
     bucket.upload(lost, is_confined=True)
     database = lost.databases["prod"]

@@ -18,7 +18,7 @@ from swarmbus.features.databases.records import Access, Configuration, Role
 from swarmbus.features.databases.task_contract import ConfigurationChange, ImportedTable, ImportResult
 from swarmbus.features.databases.workflows import lifecycle, rotation, transfer
 from swarmbus.features.databases.workflows.changes import CHANGE, Change
-from swarmbus.features.databases.workflows.configuration import reconfigure
+from swarmbus.features.databases.workflows.configuration import reconfigure, send_configuration
 from swarmbus.features.databases.workflows.rotation import ROTATION, RotationArguments
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CreateServiceRequest
@@ -32,7 +32,7 @@ from swarmbus.operations.stored.kinds import Journal
 from tests.shell.databases import test_database_conversions as conversions
 from tests.support.components.stored_operations import run_with_crash
 
-DATABASE = replace(conversions.SINGLE, is_reloadable=True)
+DATABASE = conversions.SINGLE
 
 
 @pytest.fixture(autouse=True)
@@ -165,6 +165,16 @@ def test_import_stores_valid_locale(monkeypatch: pytest.MonkeyPatch, locale: str
     server = cluster.list_running()[1].id
     cluster.operate(run)
     assert (definitions.read_database(cluster.server).locale, cluster.list_running()[1].id) == (stored, server)
+
+
+def test_server_without_configuration_program_has_restart_as_remedy() -> None:
+    async def configure(context: Context) -> None:
+        error = b"error: the first argument must be one of serve, archive, sql"
+        context.client.exec.run = AsyncMock(return_value=(78, b"", error))
+        await send_configuration(context, DATABASE)
+
+    with pytest.raises(FailedPrecondition, match="`swarmctl service update --force prod`"):
+        Cluster().run(configure)
 
 
 def test_setting_is_stored_only_when_server_accepts_it() -> None:

@@ -96,8 +96,8 @@ def test_restore_is_rejected_when_same_users_lack_earlier_archive(databases: tup
         resolve(*databases, at=400.0)
 
 
-def test_restore_needs_choice_before_promotion_by_earlier_release() -> None:
-    shop = replace(SHOP, terms=())
+def test_restore_needs_choice_before_first_term() -> None:
+    shop = replace(SHOP, terms=TERMS[1:])
     with pytest.raises(FailedPrecondition, match="no record") as raised:
         resolve(shop, OLD, at=400.5)
     command = f"db restore shop --instance {FIRST.archive_volume} --at 1970-01-01T00:06:40.500000Z --as new`"

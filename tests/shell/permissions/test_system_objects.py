@@ -63,7 +63,6 @@ IN_SITE = {STACK_LABEL: "site"}
 SYSTEM_SECRETS = (
     "backup-key",
     "backup-door",
-    "move-door",
     "move-door-0123456789ab",
     "alert-ops",
     "site_smtp",

@@ -84,17 +84,27 @@ def test_failed_probe_retains_keys_of_disabled_backups(tmp_path: Path, probe: As
     assert (list_objects(session.state), read_kit(session.kit)) == before
 
 
-def test_restored_cluster_writes_to_own_location_and_retains_earlier_history(tmp_path: Path) -> None:
+@pytest.mark.parametrize("mode", [Mode.ENABLED, Mode.RESTORED])
+def test_restored_cluster_writes_to_own_location_and_retains_earlier_history(tmp_path: Path, mode: Mode) -> None:
     session, older = Session(tmp_path), Predecessor(cluster_id="older", until=5.0)
     session.enable()
     expected = replace(
         find_settings(session.state), unrestored={"volume a": "older"}, job_overrides={"a.node": JobOverrides(keep=())}
     )
-    run_async(write_settings(session, replace(expected, mode=Mode.RESTORED, cluster_id="old", predecessors=(older,))))
+    restored = replace(expected, mode=mode, cluster_id="old", predecessors=(older,), enabled_at=1.0)
+    run_async(write_settings(session, restored))
     session.enable(None)
     assert replace(find_settings(session.state), retries=expected.retries) == replace(
         expected, predecessors=(Predecessor(cluster_id="old", until=2e9), older)
     )
+
+
+def test_key_does_not_become_version_of_secret_that_user_created(tmp_path: Path) -> None:
+    own = Secret(id="own", spec=SecretSpec(annotations=Annotations(name=MASTER_KEY_SECRET), data=b"x"))
+    session = Session(tmp_path, own)
+    session.enable()
+    assert [each.number for each in session.state.secrets.values() if each.name == MASTER_KEY_SECRET] == [1]
+    assert own.id not in session.state.secrets
 
 
 def test_kit_of_lost_cluster_is_rejected(tmp_path: Path, probe: AsyncMock) -> None:

@@ -596,17 +596,6 @@ def test_copy_of_rejoined_host_is_marked_as_old() -> None:
     assert cluster.list_issues().keys() == {f"{VOLUMES[3]}@n4"}
 
 
-@pytest.mark.parametrize(("tag", "is_reported"), [("18.6", True), ("18.6_pgvector0.8.1", False)])
-def test_failed_backup_has_update_as_remedy_when_runtime_lacks_file(tag: str, is_reported: bool) -> None:
-    cluster = Cluster(None)
-    cluster.add_database(DATABASE, f"127.0.0.1:4250/swarmbus-runtimes/postgres:{tag}@sha256:{'0' * 64}")
-    assert "runtime" not in cluster.list_issues()
-    (task,) = cluster.running(definitions.get_archiver_name(NAME))
-    report = StatusReport(warnings=(StatusWarning(code="backup-failed", message="failed"),))
-    cluster.reports.record_results(task.node_id, [StatusResult(task_id=task.id, report=report)], cluster.now)
-    assert any(f"swarmctl db update {NAME}" in each.remedy for each in cluster.list_issues().values()) == is_reported
-
-
 @pytest.mark.parametrize("reporter", [NAME, f"{NAME}-archiver"])
 @pytest.mark.parametrize("named", [NAME, "other"])
 def test_reported_remedy_has_commands_only_for_own_database(reporter: str, named: str) -> None:

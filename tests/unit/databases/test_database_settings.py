@@ -46,7 +46,7 @@ def test_declaration_keeps_passwords_and_cannot_change_locale() -> None:
             old, parse(f"db: {{x-database: {{engine: postgres, {keys}}}}}").provided[0].settings, "db"
         )
 
-    old = replace(DATABASE, roles={"a": READER, "b": READER}, is_reloadable=True)
+    old = replace(DATABASE, roles={"a": READER, "b": READER})
     new = declare("roles: {a: write}, settings: {log_lock_waits: off}")
     assert new.roles == {"a": replace(READER, access=Access.WRITE)}
     assert list(describe_changes(old, new)) == [

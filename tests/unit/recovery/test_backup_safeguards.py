@@ -28,7 +28,7 @@ from swarmbus.kit.state.transaction import create
 from swarmbus.operations.system_services import build_secret_reference, with_secrets
 from tests.support.components.user_requests import build_spec, list_objects, send
 from tests.support.running import run_async
-from tests.unit.dispatcher.test_cluster_restores import restored
+from tests.unit.dispatcher.test_cluster_restores import NewCluster, back_up
 from tests.unit.dispatcher.test_issues import issues
 from tests.unit.dispatcher.test_volume_pinning import DATA, pinned_volume
 from tests.unit.recovery.test_enabled_backups import Cluster
@@ -100,7 +100,13 @@ def test_settings_of_another_cluster_start_no_job() -> None:
 
 
 def test_restore_from_file_runs_no_service_of_cluster_backups() -> None:
-    new = restored(Cluster())
+    old, new = Cluster(), NewCluster()
+    # All in-memory clusters have the same ID, so the backup gets another one of the same length.
+    own, other = b'"cluster_id":"cluster"', b'"cluster_id":"earlier"'
+    new.restore(
+        replace(part, objects=tuple(replace(x, object=x.object.replace(own, other)) for x in part.objects))
+        for part in back_up(old)
+    )
     assert {task.service_id for task in new.state.tasks.values()} == set(new.state.services) == {"id-db"}
 
 

@@ -12,7 +12,7 @@ from swarmbus.cli.framework.command_registry import build_command_parser, list_c
 from swarmbus.dispatcher.core.control.secrets_configs import remove_secret_or_config, rotate_secret_or_config
 from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
-from swarmbus.features.recovery import records, rules
+from swarmbus.features.recovery import records
 from swarmbus.features.recovery.core.settings import find_resource, get_status
 from swarmbus.features.recovery.core.status import CHANGE_DELAY_MAX_S, STATE_AGE_MAX_S, build_report, find_issues
 from swarmbus.features.recovery.core.store_service import is_store_service
@@ -231,8 +231,8 @@ def test_keys_cannot_change_while_enabled(name: str) -> None:
 
 def test_restore_from_file_pauses_backups() -> None:
     cluster = Cluster(None)
-    saved = Resource(id="settings", spec=records.encode_record(cluster.settings))
-    cluster.write(create(rules.PART.restore_object(saved, 0.0)))
+    saved = Resource(id="settings", spec=records.encode_record(replace(cluster.settings, cluster_id="original")))
+    cluster.write(create(saved))
     cluster.advance_time(5)
     assert (cluster.jobs, cluster.stores, [each.id for each in issues(cluster)]) == ([], [], ["cluster:paused"])
 

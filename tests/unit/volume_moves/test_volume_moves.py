@@ -176,8 +176,8 @@ def test_volume_move_cleanup_keeps_user_service_named_like_its_receiver() -> Non
     assert {service.name for service in swarm.state.services.values()} == {"db", "receiver"}
 
 
-@pytest.mark.parametrize(("name", "remaining"), [("move-1a2b", []), (MOVE_SECRET, [MOVE_SECRET])])
-def test_abandoned_volume_move_removes_its_own_secret_but_not_shared_secret(name: str, remaining: list[str]) -> None:
+def test_abandoned_volume_move_removes_its_secret() -> None:
+    name = "move-1a2b"
     swarm, node = a_database()
     target = next(each for each in ("n1", "n2", "n3") if each != node)
     swarm.behavior = lambda task: TaskState.FAILED if task.service_id in {"id-receiver", "id-move"} else None
@@ -191,7 +191,7 @@ def test_abandoned_volume_move_removes_its_own_secret_but_not_shared_secret(name
     assert [each.name for each in swarm.state.secrets.values()] == [name]
     swarm.advance_time(600)
     assert {service.name for service in swarm.state.services.values()} == {"db"}
-    assert [each.name for each in swarm.state.secrets.values()] == remaining
+    assert not swarm.state.secrets
 
 
 def test_new_leader_continues_volume_move() -> None:

@@ -20,7 +20,6 @@ _SETTINGS: Final = (
     "history_days",
     "roles",
     "settings",
-    "is_reloadable",
     "alternates_logins",
     "next_password_hash",
     "remote_backup",

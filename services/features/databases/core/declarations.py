@@ -106,8 +106,6 @@ def describe_changes(old: Database, new: Database) -> Iterator[str]:
     for name in sorted(x for x in {*old.settings, *new.settings} if old.settings.get(x) != new.settings.get(x)):
         effect = ", with a restart" if name in START_SETTINGS else ""
         yield f"{name} {old.settings.get(name, 'default')} → {new.settings.get(name, 'default')}{effect}"
-    if not old.is_reloadable and (old.roles, old.settings) != (new.roles, new.settings):
-        yield "restarts"
     if old.history_days != new.history_days:
         yield f"history {old.history_days}d → {new.history_days}d"
     if old.remote_backup != new.remote_backup:

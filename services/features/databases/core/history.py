@@ -23,7 +23,6 @@ from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.task_output import TIME_MAX
 from swarmbus.features.databases.records import Database, Term
 from swarmbus.features.databases.task_contract import Period
-from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.storage.local_volumes import is_volume_name
 
 TERMS_MAX: Final = 32
@@ -64,27 +63,11 @@ def find_serving_volume(terms: Sequence[Term], at: float) -> str:
     return next((each.volume for each in reversed(terms) if each.since <= at), "")
 
 
-def read_terms(database: Database, services: Sequence[Service]) -> tuple[Term, ...]:
-    """Return the terms of a stored database, oldest first.
-
-    Version 0.4.0 stores none. If it has replaced the instance, the name's history is known only since the last update.
-    """
-    volume, name, version = get_backed_up_volume(database), database.name, database.instance.major_version
-    if are_valid_terms(database.terms) and database.terms[-1].volume == volume:
-        return database.terms
-    server = next((each for each in services if each.name == name), None)
-    if server is None:
-        return (Term(volume=volume),)
-    later = (definitions.read_database(x) for x in services if x.meta.created_at >= server.meta.created_at)
-    # A promotion stores the retired database first, which then still has this instance.
-    others = (x for x in later if x and x.instance.data_volume != database.instance.data_volume)
-    has_rival = any(x.former_name == name and x.instance.major_version >= version for x in others)
-    # An upgraded copy has no data of its own before it gets the name.
-    is_first = database.former_name or is_created_for(volume, name) or is_created_for(volume, f"{name}-v{version}")
-    if is_first and not has_rival:
-        return (Term(volume=volume),)
-    started_at = server.update_status and server.update_status.started_at
-    return (Term(volume=volume, since=started_at or server.meta.updated_at),)
+def read_terms(database: Database) -> tuple[Term, ...]:
+    """Return the terms of a stored database, oldest first. Without any, the name has always had its volume."""
+    volume = get_backed_up_volume(database)
+    is_valid = are_valid_terms(database.terms) and database.terms[-1].volume == volume
+    return database.terms if is_valid else (Term(volume=volume),)
 
 
 def continue_terms(terms: Sequence[Term], volume: str, now: float) -> tuple[Term, ...]:

@@ -19,7 +19,6 @@ from swarmbus.features.databases.core.member_replacement import has_other_primar
 from swarmbus.features.databases.core.placement import can_run_database, list_architectures
 from swarmbus.features.databases.core.report_remedies import build_report_remedies
 from swarmbus.features.databases.core.restarts import find_restart_issue
-from swarmbus.features.databases.core.runtime_versions import read_image_versions
 from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import MEMBERS, Database, Engine, Operation
@@ -120,7 +119,6 @@ def find_database_issues(context: IssueContext, service: Service) -> Iterator[Is
             text = f"database {name} accepts two passwords, because a rotation is unfinished"
             remedy = suggest("run ", swarmctl("db rotate", name))
             yield build_service_issue("service", service, WARN, text, "rotation", since=changed_at, remedy=remedy)
-    yield from _find_incomplete_runtime(context, service, database)
     yield from _find_newer_volumes(context, service, database)
     yield from _find_shared_node(context.view, service, database)
 
@@ -134,20 +132,6 @@ def _is_unattended(context: IssueContext, server: Service) -> bool:
 def _list_busy_names(context: IssueContext) -> frozenset[str]:
     operations = (each.operation for each in decode_operations(context.view.resources.values()))
     return frozenset(name for each in operations if each.state.is_active for name in each.scope.subjects)
-
-
-def _find_incomplete_runtime(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
-    """Give the remedy that an archiver of 0.4.0 doesn't report. It keeps running after its node's upgrade."""
-    archiver = _find_archiver(context.view, database)
-    if archiver is None or context.task_reports is None:
-        return
-    if list(read_image_versions(database.engine, archiver.spec.task.container.image)) != [database.engine]:
-        return
-    reports = context.task_reports.list_reports(archiver, context.now)
-    if any(warning.code == "backup-failed" for each in reports for warning in each.report.warnings):
-        text = f"database {database.name} has the runtime of 0.4.0, whose backups fail on a node without `file`"
-        remedy = suggest("run ", swarmctl("db update", database.name), ", which restarts it")
-        yield build_service_issue("backup", server, WARN, text, "runtime", since=server.meta.updated_at, remedy=remedy)
 
 
 def _find_unfinished_changes(view: StoreView, server: Service, database: Database) -> Iterator[Issue]:

@@ -243,8 +243,7 @@ def build_server_spec(
     if source := get_source_volume(origin):
         mounts[contract.SOURCE_VARIABLE] = replace(_build_mount(source, SOURCE_TARGET), read_only=True)
     task = _build_task(database, references, Program.SERVE, settings, mounts)
-    labeled = {contract.CONFIGURATION_VARIABLE: CONFIGURATION.label} if database.is_reloadable else {}
-    labeled[contract.ORIGIN_VARIABLE] = ORIGIN.label
+    labeled = {contract.CONFIGURATION_VARIABLE: CONFIGURATION.label, contract.ORIGIN_VARIABLE: ORIGIN.label}
     container = replace(
         task.container,
         env=(*task.container.env, *(f'{name}={{{{index .Service.Labels "{x}"}}}}' for name, x in labeled.items())),

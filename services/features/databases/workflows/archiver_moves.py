@@ -105,8 +105,7 @@ async def _switch(context: Context, switch: ArchiveSwitch, journal: Journal[None
     """Give the definition, the archiver, and the job the new archive, unless the move has become unnecessary or unsafe."""
     client, request, saved = context.client, switch.request, switch.prepared
     await journal.save("starting the archiver", None, forward_only=True)
-    services = await client.services.list()
-    server = next((each for each in services if each.name == request.name), None)
+    server = await lifecycle.find_service(client, request.name)
     if server is None or (database := definitions.read_database(server)) is None:
         return
     if database.instance.archive_volume != saved.archive:
@@ -123,7 +122,7 @@ async def _switch(context: Context, switch: ArchiveSwitch, journal: Journal[None
         stored = DEFINITION.read(spec)
         if stored is None or stored.instance.archive_volume != request.volume:
             return spec
-        terms = history.continue_terms(history.read_terms(stored, services), saved.archive, now)
+        terms = history.continue_terms(history.read_terms(stored), saved.archive, now)
         moved = replace(stored, instance=replace(stored.instance, archive_volume=saved.archive))
         return DEFINITION.write(spec, history.with_terms(moved, terms))
 

@@ -20,6 +20,7 @@ from swarmbus.features.databases.records import Configuration, Database
 from swarmbus.features.databases.task_contract import PROGRAM, UNRECOVERABLE_EXIT_CODE, ConfigurationChange, Program
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.previous_release.database_servers import explain_configuration_failure
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.context import Context
@@ -28,7 +29,7 @@ from swarmbus.operations.stored.kinds import Journal
 
 
 def prepare_configuration(database: Database, current: Database | None) -> Database:
-    """Return a definition whose server reads its configuration, and whose new roles have new passwords."""
+    """Return a definition whose new roles have new passwords."""
     stored = {} if current is None else current.roles
     roles = {
         name: replace(role, salt=role.salt or stored.get(name, role).salt or secrets.token_hex(8))
@@ -37,8 +38,7 @@ def prepare_configuration(database: Database, current: Database | None) -> Datab
     # Other data has its own stored passwords, which an unfinished rotation would keep valid.
     if current is None or current.instance.data_volume != database.instance.data_volume:
         database = replace(database, next_password_hash="")
-    is_needed = _select_reloaded(database) != Configuration()
-    return replace(database, roles=roles, is_reloadable=database.is_reloadable or is_needed)
+    return replace(database, roles=roles)
 
 
 def _select_reloaded(database: Database) -> Configuration:
@@ -63,6 +63,7 @@ async def send_configuration(
         # A task that lacks the new password gets it from the secret when it is replaced.
         elif not (adopted_hash and code == UNRECOVERABLE_EXIT_CODE):
             reason = errors.decode(errors="replace").strip().rpartition("\n")[2].removeprefix("error: ")
+            reason = explain_configuration_failure(database.name, reason)
             raise FailedPrecondition(f"cannot configure database {database.name}: {reason or f'exit code {code}'}")
     return reached
 
@@ -74,7 +75,6 @@ async def reconfigure(
     """Apply a changed configuration, which the block stores. A server whose data is replaced need not respond."""
     if (
         old is None
-        or not old.is_reloadable
         or old.instance.data_volume != new.instance.data_volume
         or _select_reloaded(old) == _select_reloaded(new)
     ):
@@ -100,8 +100,7 @@ async def reconfigure(
 async def restore_configuration(context: Context, stored: Database, journal: Journal[Any]) -> None:
     """Undo a change that the servers have accepted, but that a canceled operation hasn't stored."""
     try:
-        if stored.is_reloadable:
-            await send_configuration(context, stored)
+        await send_configuration(context, stored)
     except FailedPrecondition as error:
         journal.warn(f"{stored.name} may keep the change until it restarts: {error}")
 
@@ -110,7 +109,7 @@ async def check_configuration(context: Context, name: str) -> None:
     """Raise FailedPrecondition if a server that has started can't apply its roles or its settings."""
     sent = Configuration()
     # Another command can change the definition during a request, which would then undo that change.
-    while (database := read_database(await context.client.services.get(name))) and database.is_reloadable:
+    while database := read_database(await context.client.services.get(name)):
         if (wanted := _select_reloaded(database)) == sent:
             return
         await send_configuration(context, database)

@@ -144,8 +144,6 @@ async def run_update(
     # A new alias or library restarts the server, which a user who changes only a setting doesn't expect.
     server = await context.client.services.get(existing.name)
     refreshes = settings == Settings() or bool(find_update(existing, server, await fetch_stored_locks(context)))
-    if settings == Settings():
-        database = replace(database, is_reloadable=True)
     if existing.lacks_host_name and settings == Settings():
         database = replace(database, lacks_host_name=False)
         context.output.print_to_stderr(

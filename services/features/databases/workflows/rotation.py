@@ -102,10 +102,6 @@ async def _check_server(context: Context, database: Database) -> None:
     name = database.name
     if database.is_preview:
         raise FailedPrecondition(f"database {name} belongs to a preview: use `swarmctl secret rotate`")
-    if not database.is_reloadable:
-        error = FailedPrecondition(f"an earlier version created database {name}, so it cannot accept two passwords yet")
-        error.add_note(f"run `swarmctl db update {name}` first, which restarts it once")
-        raise error
     await lifecycle.find_server_task(context, database)
     if database.instance.generation and len(await lifecycle.list_members(context, database)) < MEMBERS:
         raise FailedPrecondition(f"database {name} lacks a member: run `swarmctl why {name}`")

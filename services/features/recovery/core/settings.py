@@ -33,9 +33,10 @@ def find_resource(view: StoreView, name: str) -> Resource | None:
 
 
 def find_settings(view: StoreView) -> Settings | None:
+    """Return the settings. A cluster restored from a file stays out of the repositories of the original, which may run."""
     settings = decode_record(find_resource(view, SETTINGS_NAME), Settings)
     if settings and settings.mode is Mode.ENABLED and view.cluster and view.cluster.id != settings.cluster_id:
-        return replace(settings, mode=Mode.RESTORED)  # Version 0.4.0 restores a backup file's settings unchanged.
+        return replace(settings, mode=Mode.RESTORED)
     return settings
 
 

@@ -102,7 +102,9 @@ async def _apply_settings(
 ) -> None:
     """Store the settings, and discard any record of copies that the destination may not have."""
     to = settings.to
-    is_running = known is not None and known.mode is Mode.ENABLED and known.to == to
+    is_running = (
+        known is not None and known.mode is Mode.ENABLED and known.format_location() == settings.format_location()
+    )
     had_copy = any(each.kind == STATE_KIND and each.as_of for each in before.items)
     was_emptied = is_running and had_copy and not is_in_catalog
     if was_emptied or not is_running:

@@ -74,7 +74,7 @@ async def fetch_credentials(context: Context, secrets: Mapping[str, str]) -> dic
 async def store_keys(context: Context, master_key: str) -> None:
     """Store both keys. Raises InvalidArgument if a service uses another secret that has the name of one."""
     for secret in await context.client.secrets.list():
-        # Version 0.4.0 lets an operator create and mount these names, and a rotation would deliver the key to them.
+        # A user can have created and mounted a secret with this name, and a rotation would deliver the key to its tasks.
         is_key = secret.name.lower() in {MASTER_KEY_SECRET, DATA_KEY_SECRET} and secret.superseded_by is None
         if is_key and SYSTEM_SECRET_LABEL not in secret.spec.annotations.labels:
             await context.client.secrets.remove(secret.id)
@@ -86,7 +86,7 @@ async def store_secrets(context: Context, values: Mapping[str, str]) -> None:
     stored = (await _fetch_secrets(context, values)).values
     for name, value in values.items():
         if name not in stored:
-            # `store_keys` removes a key without this label, because it may be an operator's.
+            # `store_keys` removes a key without this label, because it may be a user's.
             labels = {SYSTEM_SECRET_LABEL: ""} if name in {MASTER_KEY_SECRET, DATA_KEY_SECRET} else {}
             await context.client.secrets.create(
                 SecretSpec(annotations=Annotations(name=name, labels=labels), data=value.encode())

@@ -77,7 +77,7 @@ def measure_rotation_s(task: ServerTask) -> int:
 
 
 def reset_configuration(task: ServerTask) -> None:
-    """Start from the environment, and mark the task as one whose main process reads these files."""
+    """Start from the environment."""
     for name in (APP_PASSWORD_FILE, CONSOLE_PASSWORD_FILE, _NEXT_PASSWORD_FILE, _CONFIGURATION_FILE):
         (task.run_directory / name).unlink(missing_ok=True)
     (task.run_directory / _LOCK_FILE).touch()
@@ -85,12 +85,7 @@ def reset_configuration(task: ServerTask) -> None:
 
 @contextmanager
 def lock_configuration(task: ServerTask) -> Iterator[TaskConfiguration]:
-    path, name = task.run_directory / _LOCK_FILE, task.settings.name
-    if not path.exists():
-        raise FailedPrecondition(
-            f"an earlier version of swarmbus started {name}: run `swarmctl service restart {name}`"
-        )
-    with path.open() as file:
+    with (task.run_directory / _LOCK_FILE).open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield read_configuration(task)
 

@@ -62,7 +62,8 @@ def run_sql(arguments: Sequence[str]) -> int:
     task = _open_ready_task()
     password = read_configuration(task).password
     if task.settings.engine is Engine.POSTGRES:
-        # A server that 0.4.0 started lacks this login. On the Unix socket, \connect could select the superuser.
+        # A just-promoted standby has no password for this login yet.
+        # On the Unix socket, \connect could select the superuser.
         console_password = read_text_or_empty(task.run_directory / CONSOLE_PASSWORD_FILE)
         # A script must fail with its first error. In a terminal, an error only ends the statement.
         command = [f"{task.runtime}/bin/psql", "--no-psqlrc", *(() if os.isatty(0) else ("--set=ON_ERROR_STOP=1",))]
