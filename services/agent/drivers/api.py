@@ -412,7 +412,10 @@ class SupportsHealth(Protocol):
     """A controller that can detect when its task is ready."""
 
     async def ready(self) -> None:
-        """Return once the task first responds. Raises Failed if it never will. Called after ``start``."""
+        """Return once the task first responds. Called after ``start``.
+
+        Raises ExitedBeforeHealthy if the task exits first, and Failed if it never will respond for another reason.
+        """
 
 
 @runtime_checkable
@@ -633,7 +636,7 @@ class DriverError(SwarmError):
 
     def __init__(self, message: str | Reason, details: Details = NO_DETAILS) -> None:
         super().__init__(message if isinstance(message, str) else format_reason(message), details)
-        self.reason = None if isinstance(message, str) else message
+        self.typed_reason = None if isinstance(message, str) else message
 
 
 class Rejected(DriverError):

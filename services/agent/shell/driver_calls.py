@@ -21,6 +21,7 @@ from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.taskd.wire import FULL_ERRORS
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
+from swarmbus.kit.model.status.status_text import BEFORE_HEALTHY
 
 DISK_RETRY_S = 1.0
 
@@ -77,9 +78,10 @@ async def _wait_until_ready(
 ) -> Event:
     try:
         await health.wait_until_healthy(controller, container, on_stop)
-    except api.ExitedBeforeHealthy as error:
+    except api.Failed as error:
         # A migration often has its application's health check, which never passes. As in Docker, it completes anyway.
-        if error.end is not None and error.end.ok:
+        # A driver that follows the example of 0.5.0 raises Failed with the text of ExitedBeforeHealthy.
+        if error.end is not None and error.end.ok and error.message.startswith(BEFORE_HEALTHY):
             return Exited(error.end)
         raise
     return BecameReady(await controller.inspect())
@@ -87,7 +89,7 @@ async def _wait_until_ready(
 
 def error_to_event(error: Exception, operation: DriverOperation) -> Event | None:
     """Return the task event for an error, or None if the error is unexpected."""
-    reason = error.reason if isinstance(error, api.DriverError) else None
+    reason = error.typed_reason if isinstance(error, api.DriverError) else None
     match error:
         case api.AlreadyPrepared():
             return Prepared()

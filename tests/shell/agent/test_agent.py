@@ -12,7 +12,8 @@ import msgspec
 import pytest
 
 from swarmbus.agent.core.probes import HttpProbe
-from swarmbus.agent.drivers.api import Controller, Observed
+from swarmbus.agent.drivers.api import Controller, Failed, Observed, Rejected
+from swarmbus.agent.drivers.fake import FakeController
 from swarmbus.agent.shell.health import HealthProber
 from swarmbus.kit.errors import DeadlineExceeded, Details, ErrorReason, Unavailable
 from swarmbus.kit.messages.logs import LogOptions, LogRequest
@@ -199,6 +200,42 @@ def test_task_is_reported_running_only_after_first_successful_health_check(tmp_p
             await eventually(lambda: describe_tasks(app)[0]["verb"] == "ready")
             assert TaskState.RUNNING not in {status.state for status in dispatcher.history[ONE]}
 
+    run_async(scenario())
+
+
+@pytest.mark.parametrize(
+    ("message", "state"),
+    [("exited before it became healthy: exit code 0", TaskState.COMPLETE), ("stopped as unhealthy", TaskState.FAILED)],
+)
+def test_driver_can_report_clean_exit_before_health_as_text(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, message: str, state: TaskState
+) -> None:
+    async def ready(controller: FakeController) -> None:
+        raise Failed(message, await controller.wait())
+
+    async def scenario() -> None:
+        async with one_agent(tmp_path) as (_, dispatcher):
+            dispatcher.assign(make_task(), specs=(make_spec(ready_after="60", run_for="0.05"),))
+            await eventually(lambda: any(status.state.terminal for status in dispatcher.history.get(ONE, ())))
+            assert dispatcher.history[ONE][-1].state is state
+
+    monkeypatch.setattr(FakeController, "ready", ready)
+    run_async(scenario())
+
+
+def test_driver_error_can_have_its_own_reason_attribute(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def prepare(controller: FakeController) -> None:
+        error = Rejected("the hypervisor has no free slot")
+        vars(error)["reason"] = "Service Unavailable"
+        raise error
+
+    async def scenario() -> None:
+        async with one_agent(tmp_path) as (_, dispatcher):
+            dispatcher.assign(make_task(), specs=(make_spec(),))
+            rejected = await dispatcher.saw(ONE, TaskState.REJECTED)
+            assert (rejected.error, rejected.reason) == ("the hypervisor has no free slot", None)
+
+    monkeypatch.setattr(FakeController, "prepare", prepare)
     run_async(scenario())
 
 
