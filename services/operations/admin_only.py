@@ -23,7 +23,7 @@ from swarmbus.operations.context import Context
 async def fetch_admin_only(context: Context, specs: Collection[ServiceSpec]) -> AdminOnly:
     """Predict the effect of deploying specs. Only admins need this, because the leader denies such writes to others."""
     is_needed = any(each.task.container.secrets or each.task.container.configs or each.endpoint.ports for each in specs)
-    if not is_needed or await context.get_role() is not UserRole.ADMIN:
+    if not is_needed or not await context.is_admin():
         return HOST_ACCESS_ONLY
     client = context.client
     cluster, services, secrets, volumes = await asyncio.gather(
@@ -61,7 +61,7 @@ async def list_volume_warnings(context: Context, spec: ServiceSpec, old: Service
 async def fetch_exposed_volumes(
     context: Context, spec: ServiceSpec, old: ServiceSpec | None = None
 ) -> list[ExposedVolume]:
-    if not list_volume_sources(spec.task) or await context.get_role() is not UserRole.ADMIN:
+    if not list_volume_sources(spec.task) or not await context.is_admin():
         return []
     stack, name = (old or spec).annotations.labels.get(STACK_LABEL, ""), spec.annotations.name
     request = CheckDeploymentRequest(stack=stack, services=(PlannedService(name=name, spec=spec),))

@@ -14,10 +14,12 @@ from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import NetworkId
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.security.app_sharing import is_unconfined
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.app_variables import is_app_process
@@ -33,8 +35,6 @@ from swarmbus.operations.admin_only import fetch_exposed_volumes
 from swarmbus.operations.context import Context
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import DEFAULT, attach_to_network, build_default_network
-
-_LISTED_NODES_MAX = 5
 
 
 async def confine_native_processes(context: Context, file: StackFile, existing: Mapping[str, ServiceSpec]) -> StackFile:
@@ -120,7 +120,7 @@ def confine_stored_spec(spec: ServiceSpec, default_network: NetworkId) -> Servic
     use = attach_to_network(spec.annotations.name.removeprefix(f"{stack}_"), build_default_network(stack, STACK_LABEL))
     networks = spec.task.networks or (replace(use, target=default_network),)
     container = replace(spec.task.container, isolation=CONFINED)
-    return replace(spec, task=replace(spec.task, container=container, networks=networks))
+    return replace_task(spec, container=container, networks=networks)
 
 
 async def keep_confinement(
@@ -144,11 +144,10 @@ def check_nodes_can_confine(file: StackFile, nodes: Collection[Node]) -> None:
     if not names or any(not _describe_missing_support(node) for node in nodes):
         return
     reasons = sorted(f"{node.name} {_describe_missing_support(node)}" for node in nodes)
-    more = f"; and {len(reasons) - _LISTED_NODES_MAX} more nodes" if len(reasons) > _LISTED_NODES_MAX else ""
     error = errors.FailedPrecondition(
         f"cannot deploy {', '.join(names)}: an operator's native process must be confined like a container (a sandbox, "
         f"its own user, and its own network namespace), and no node can do that: "
-        f"{'; '.join(reasons[:_LISTED_NODES_MAX])}{more}"
+        f"{format_names(reasons, separator='; ')}"
     )
     error.add_note(f"{CONFINEMENT_REQUIREMENTS}; `supervisor doctor` on a node shows what it lacks")
     error.add_note("or deploy the application as a container, with a Dockerfile")

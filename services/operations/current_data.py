@@ -5,7 +5,6 @@ from __future__ import annotations
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.rollback_data import CurrentMounts, find_current_data, list_gained_mounts
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.admin_only import describe_operator_access
 from swarmbus.operations.context import Context
@@ -20,7 +19,7 @@ async def fetch_current_data(context: Context, service: Service, restored: Servi
     # The leader checks an operator's own writes. An admin's write must not give an operator's code other volumes.
     if (
         list_gained_mounts(restored, current.spec)
-        and await context.get_role() is UserRole.ADMIN
+        and await context.is_admin()
         and await describe_operator_access(context, get_stack_name(service))
     ):
         return current._replace(is_fixed=True)

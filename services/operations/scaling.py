@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.syntax.scaling_syntax import is_replica_range, parse_replica_range
@@ -54,7 +53,7 @@ async def scale_service(client: Client, ref: str, size: ServiceSize) -> tuple[Se
 
 
 def with_forced_update(spec: ServiceSpec) -> ServiceSpec:
-    return replace(spec, task=replace(spec.task, force_update=spec.task.force_update + 1))
+    return replace_task(spec, force_update=spec.task.force_update + 1)
 
 
 async def list_spec_notices(client: Client, spec: ServiceSpec, old: ServiceSpec | None = None) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.objects import Config, Secret, Service
+from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -59,7 +59,7 @@ def select_current_versions(payloads: Iterable[Secret | Config]) -> dict[tuple[s
 async def list_stack_expiries(context: Context) -> dict[str, StackEnd]:
     """Return the expiry of each stack that has one, by stack name."""
     records = await context.client.configs.list(Filters(labels={EXPIRY_LABEL: ""}), bare=True)
-    stacks = {each.spec.annotations.labels.get(STACK_LABEL, "") for each in records}
+    stacks = {get_stack_name(each) for each in records}
     return {stack: expiry for stack in stacks if (expiry := find_stack_expiry(stack, records)) is not None}
 
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.model.objects import Secret, Service
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import (
     FileTarget,
     RestartPolicy,
@@ -49,7 +50,7 @@ def choose_unused_service_name(services: Iterable[Service], wanted: str) -> str:
 def with_secrets(spec: ServiceSpec, given: Iterable[SecretReference]) -> ServiceSpec:
     """Return a spec that runs unsandboxed as the node's user, with these secrets."""
     container = replace(spec.task.container, isolation="none", secrets=tuple(given))
-    return replace(spec, task=replace(spec.task, container=container))
+    return replace_task(spec, container=container)
 
 
 def build_secret_reference(secret: Secret, file: str) -> SecretReference:

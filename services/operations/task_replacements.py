@@ -12,6 +12,7 @@ from swarmbus.kit.errors import DeadlineExceeded, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState
@@ -46,7 +47,7 @@ async def list_serving_tasks(
     return [
         task
         for task in found.tasks
-        if task.slot and (is_serving(task) or (task.node_id in drained and _was_shut_down(task)))
+        if task.slot and (is_task_serving(task) or (task.node_id in drained and _was_shut_down(task)))
         if not is_standalone((spec := specs[task.service_id, task.spec_version]).task)
         and not classify_system_task(spec.task)
         if volumes is None
@@ -65,7 +66,7 @@ async def wait_until_replaced(
     started_at = clock.monotonic()
     while True:
         slots, now = await _list_replacements(context, stopped), clock.monotonic()
-        running = [next((task for task in tasks if is_serving(task)), None) for _, tasks in slots]
+        running = [next((task for task in tasks if is_task_serving(task)), None) for _, tasks in slots]
         since = max((seen.setdefault(task.id, now) for task in running if task is not None), default=started_at)
         lacking = [slot for slot, task in zip(slots, running, strict=True) if task is None]
         if lacking and now > started_at + min(_get_timeout_s(tasks) for _, tasks in lacking):
@@ -113,10 +114,6 @@ async def list_stable_tasks(context: Context, service: Service) -> Sequence[Task
     found = await context.client.tasks.list_with_specs(Filters(service_ids=(service.id,)))
     versions = find_canary_versions(service, {each.version: each for each in found.specs})
     return [task for task in found.tasks if task.spec_version not in versions]
-
-
-def is_serving(task: Task) -> bool:
-    return task.desired_state is task.status.state is TaskState.RUNNING
 
 
 def _was_shut_down(task: Task) -> bool:

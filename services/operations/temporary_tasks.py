@@ -14,7 +14,9 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import is_task_on_node
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -60,7 +62,7 @@ async def start_temporary_task(context: Context, spec: ServiceSpec, action: str)
     """Yield a running task with this spec, which only sleeps."""
     client = context.client
     container = replace(spec.task.container, command=_COMMAND, args=())
-    spec = replace(spec, task=replace(spec.task, container=container, restart=ONCE))
+    spec = replace_task(spec, container=container, restart=ONCE)
     await _remove_expired_services(context)
     created = await _create_service(context, spec)
     try:
@@ -105,5 +107,5 @@ async def _remove_expired_services(context: Context) -> None:
             continue
         with suppress(NotFound, PermissionDenied):
             tasks = await services.tasks(service.id)
-            if not any(TaskState.ASSIGNED <= each.status.state <= TaskState.RUNNING for each in tasks):
+            if not any(is_task_on_node(each) for each in tasks):
                 await services.remove(service.id)

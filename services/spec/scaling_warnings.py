@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.scaling_syntax import format_target
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.scaling import CPU, MEMORY
 from swarmbus.spec.docker.scaling_labels import is_scaling_label
 
@@ -23,7 +24,7 @@ def find_scaling_warnings(specs: Iterable[ServiceSpec], services: Iterable[Servi
         name, autoscale = spec.annotations.name, spec.autoscale
         if labels := sorted(filter(is_scaling_label, spec.annotations.labels)):
             yield (
-                f"{name} has labels that have no effect ({_list_names(labels)}): they apply only when they are added "
+                f"{name} has labels that have no effect ({format_names(labels, _LISTED_MAX)}): they apply only when they are added "
                 "through Docker's API; use --replicas MIN..MAX, --metric, and --update-canary, or x-autoscale, "
                 "x-metrics, and x-canary in a stack file"
             )
@@ -33,10 +34,6 @@ def find_scaling_warnings(specs: Iterable[ServiceSpec], services: Iterable[Servi
             if problem := _describe_missing_metric(target, by_name) or _describe_unreachable_target(target, spec):
                 yield f"{name} can't scale on its target {format_target(target)}: {problem}"
         yield from _warn_about_shared_networks(spec, autoscale, by_name)
-
-
-def _list_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:_LISTED_MAX]) + (", …" if len(names) > _LISTED_MAX else "")
 
 
 def _describe_missing_metric(target: ScaleTarget, services: Mapping[str, ServiceSpec]) -> str:
@@ -74,6 +71,6 @@ def _warn_about_shared_networks(
     )
     if others:
         yield (
-            f"{name} can scale to zero and shares a network with {_list_names(others)}: connections over that network "
+            f"{name} can scale to zero and shares a network with {format_names(others, _LISTED_MAX)}: connections over that network "
             "neither wake it nor count as load; use its published port, or a minimum of 1"
         )

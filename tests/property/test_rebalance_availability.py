@@ -8,9 +8,9 @@ import msgspec
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_update_op

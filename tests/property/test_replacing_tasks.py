@@ -16,9 +16,10 @@ from hypothesis import strategies as st
 
 from swarmbus.dispatcher.core.orchestrator.restart import STOP_WAIT_S
 from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks.lifecycle import is_staged, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_staged
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import RestartPolicy, UpdateConfig
 from swarmbus.kit.model.states import Availability, FailureAction, NodeState, TaskState, UpdateOrder

@@ -10,6 +10,7 @@ from swarmbus.agent.core.driver_results import Observed
 from swarmbus.kit.errors import Code, SwarmError
 from swarmbus.kit.model.specs import ContainerSpec
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.text import truncate
 from swarmbus.kit.model.validation.validate import PORT_MAX
 
 REASON_CHARS_MAX = 200
@@ -122,4 +123,4 @@ def format_probe_failure(code: int | None, output: str) -> str:
 def truncate_reason(text: str) -> str:
     """Collapse a reason to one line, and truncate it if it is too long."""
     text = " ".join(text.split())
-    return text if len(text) <= REASON_CHARS_MAX else f"{text[: REASON_CHARS_MAX - 1]}…"
+    return truncate(text, REASON_CHARS_MAX)

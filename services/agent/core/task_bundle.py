@@ -33,6 +33,7 @@ from swarmbus.kit.model.specs import ConfigSpec, ContainerSpec, FileTarget, Moun
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import get_volume_base_name, is_volume_name
 from swarmbus.kit.model.syntax.template_parser import Budget
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.validation.template_limits import (
     PATH_LENGTH_MAX,
@@ -357,7 +358,7 @@ def _render_secrets_and_configs(
             f"the task's secrets and configs have {size:,} bytes, and the limit is {PAYLOADS_BYTES_MAX:,}"
         )
     budget = secret_config_template_limits()
-    env = dict(entry.partition("=")[::2] for entry in container.env)
+    env = parse_assignments(container.env)
     secret_data = {use.target.name: spec.data for use, spec in wanted_secrets}
     config_data = {target.name: spec.data for _, target, spec in wanted_configs}
 

@@ -268,7 +268,7 @@ def mounted_volumes(task: Task, spec: SpecVersion, node: NodeFacts) -> Iterator[
     """Yield the local volumes that a task mounts or copies, using their names on this node."""
     copied = spec.task.copies
     if copied is not None:
-        yield VolumeKey(engine=copied.engine, name=copied.name)
+        yield get_volume_key(copied)
     engine = get_volume_engine(spec.task.driver)
     scope, budget = build_template_scope(task, spec, node), mount_source_template_limits()
     for mount in find_local_volume_mounts(spec.task):

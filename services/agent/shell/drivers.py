@@ -20,6 +20,7 @@ from msgspec import Struct
 from swarmbus.agent.core.node_description import DriverFacts
 from swarmbus.agent.drivers import api, create_driver
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -146,7 +147,7 @@ class TaskDriverRegistry:
                         found[item.task_id] = (loaded.driver, item)
                 loaded.recovered = True
             except Exception as error:  # noqa: BLE001 - a bug in one driver must not affect the others
-                reason = str(error) or type(error).__name__
+                reason = describe_exception(error)
                 self._log.warning("task driver failed to list its tasks", driver=loaded.driver.name, reason=reason)
         return found
 
@@ -169,7 +170,7 @@ class TaskDriverRegistry:
             # A timeout is only a warning, because an engine that starts at the same time as the node may need longer.
             # The load is retried at the next refresh.
             timed_out = isinstance(error, TimeoutError)
-            reason = "it is not responding yet" if timed_out else str(error) or type(error).__name__
+            reason = "it is not responding yet" if timed_out else describe_exception(error)
             if self._failed.get(name) != reason:
                 log_failure = self._log.warning if timed_out else self._log.error
                 log_failure("driver failed to load", driver=name, reason=reason)
@@ -195,9 +196,7 @@ class TaskDriverRegistry:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 await driver.unload()
         except Exception as error:  # noqa: BLE001 - a driver that fails to unload must not affect other drivers
-            self._log.warning(
-                "task driver failed to unload", driver=driver.name, reason=str(error) or type(error).__name__
-            )
+            self._log.warning("task driver failed to unload", driver=driver.name, reason=describe_exception(error))
 
     async def _watch_for_driver_failure(self, loaded: _LoadedDriver) -> None:
         """Mark the driver as broken when its background work fails."""

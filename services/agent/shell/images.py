@@ -9,6 +9,7 @@ from swarmbus.agent.drivers.api import Driver
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import NO_DETAILS, ErrorReason, SwarmError
 from swarmbus.kit.messages.images import REPORT_RESULT, ImageQuestion, ImageResult, RegistryImage
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -64,7 +65,7 @@ class ImageDigestResolver:
             else:
                 error = f"the {REGISTRY_DRIVER} driver of this node cannot query registries"
         except SwarmError as failure:
-            error, details = str(failure) or type(failure).__name__, failure.details
+            error, details = describe_exception(failure), failure.details
         except Exception as bug:  # noqa: BLE001 - a driver bug must fail only this request, not the node
             self._log.crash("driver crashed", bug, image=query.image)
             error = f"the {REGISTRY_DRIVER} driver of this node crashed: {type(bug).__name__}: {bug}"

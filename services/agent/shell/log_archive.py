@@ -30,6 +30,7 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
@@ -143,7 +144,7 @@ class LogArchive:
             except Exception as error:
                 if may_retry and isinstance(error, Temporary):
                     raise
-                reason = str(error) or type(error).__name__
+                reason = describe_exception(error)
                 self._log.warning("failed to retain log of removed task", task=task.id, reason=reason)
 
     def discard_stack_change(self, task_id: TaskId) -> None:

@@ -29,6 +29,7 @@ from swarmbus.kit import portable
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.service_load import METRIC_COMMANDS_MAX, MetricCommand, MetricValue
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.security.shared_pool import is_within_share
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import LogStream, TaskState
@@ -153,7 +154,7 @@ class MetricCommandRunner:
 
 
 def is_serving(entry: ManagedTask) -> bool:
-    return entry.machine.status.state is TaskState.RUNNING and entry.task.desired_state <= TaskState.COMPLETE
+    return entry.machine.status.state is TaskState.RUNNING and is_task_active(entry.task)
 
 
 async def run_metric_command(controller: SupportsExec, line: str, timeout_s: float) -> float:

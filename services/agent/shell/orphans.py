@@ -13,6 +13,7 @@ from swarmbus.agent.drivers.api import Driver, Recovered
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -75,7 +76,7 @@ class OrphanTaskTracker:
             try:
                 await driver.discard(orphan)
             except Exception as error:  # noqa: BLE001 - a driver bug must leave only this task behind, not stop the agent
-                reason = str(error) or type(error).__name__
+                reason = describe_exception(error)
                 await back_off.wait()
             else:
                 break

@@ -20,6 +20,7 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.task_reports import HEARTBEAT_RESULTS_MAX, StatusResult
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.model.workloads.task_reports import REPORT_BYTES_MAX, get_status_command
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
@@ -99,7 +100,7 @@ class StatusCommandRunner:
         try:
             output = await run_shell_command(entry.controller, command, TIMEOUT_S, REPORT_BYTES_MAX)
         except (OSError, SwarmError) as failure:
-            tracker.record_failure(self._clock.monotonic(), str(failure) or type(failure).__name__)
+            tracker.record_failure(self._clock.monotonic(), describe_exception(failure))
         except Exception as bug:  # noqa: BLE001 - a driver bug must fail only this command, not the node
             self._log.crash("driver crashed", bug, task=entry.task.id)
             tracker.record_failure(self._clock.monotonic(), f"the {driver} driver crashed: {type(bug).__name__}")

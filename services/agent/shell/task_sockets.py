@@ -22,6 +22,7 @@ from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.kit.errors import Cancelled, SwarmError
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.model.token_bucket import TokenBucket
 from swarmbus.kit.model.workloads.leases import (
     REQUEST_BYTES_MAX,
@@ -179,7 +180,7 @@ class TaskSocketServer:
                 raise Cancelled("the connection is closed")
             return encode_lease_reply(await self._send(self._task_id, replace(request, note=self._note), deadline))
         except SwarmError as error:
-            return _encode_error(str(error) or type(error).__name__)
+            return _encode_error(describe_exception(error))
         finally:
             if request.action in _ORDERED:
                 self._order.release()

@@ -42,7 +42,7 @@ from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.storage import volume_copies
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.task_declarations import RestoreTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.files import make_directory, write_atomic
@@ -94,7 +94,7 @@ class VolumeCopyContext:
 
     async def volume_path(self, copied: VolumeCopy) -> Path:
         """Return the path of a volume, or the path where a new one will be created. Raises Rejected."""
-        key = _build_volume_key(copied)
+        key = get_volume_key(copied)
         path = await self.volumes.find(key, create=copied.is_new, while_unused=_needs_exclusive_access(copied))
         if not copied.is_new and await self.volumes.is_absent(key):
             raise api.Rejected(f"volume {key.name} is missing on this node: an empty one has taken its place")
@@ -299,7 +299,7 @@ class VolumeCopyController:
         if self._copy.is_new and not end.ok:
             await self._remove_empty_volume()
         elif self._copy.is_new:
-            self._copies.volumes.allow_empty(_build_volume_key(self._copy))  # The original may be empty.
+            self._copies.volumes.allow_empty(get_volume_key(self._copy))  # The original may be empty.
             self._copies.volumes.request_scan()
         message, end = self._read_task_message(), replace(end, saved=self._read_backup_results())
         if end.ok and not problem:
@@ -323,7 +323,7 @@ class VolumeCopyController:
         if isinstance(classify_system_task(self._bundle.spec.task), RestoreTask) and not self._read_backup_results():
             await self._remove_empty_volume()
         elif self._copy.is_new:
-            self._copies.volumes.allow_empty(_build_volume_key(self._copy))
+            self._copies.volumes.allow_empty(get_volume_key(self._copy))
 
     async def terminate(self) -> None:
         await self._inner.terminate()
@@ -358,7 +358,7 @@ class VolumeCopyController:
         try:
             source_dir = await self._copies.volume_path(self._copy)
             await _remove_directory(source_dir.with_name(f"{volume_copies.RESTORING_PREFIX}{source_dir.name}"))
-            await self._copies.volumes.remove_if_empty(_build_volume_key(self._copy))
+            await self._copies.volumes.remove_if_empty(get_volume_key(self._copy))
         except (SwarmError, OSError) as error:
             self._copies.log.warning("failed to remove empty volume", volume=self._copy.name, reason=str(error))
 
@@ -459,10 +459,6 @@ def _collapse_to_one_line(output: str) -> str:
 def _needs_exclusive_access(copied: VolumeCopy) -> bool:
     """Return whether a copy fails if the volume has a foreign user. A move does so before it stops any task."""
     return copied.stop or not copied.is_backup
-
-
-def _build_volume_key(copied: VolumeCopy) -> VolumeKey:
-    return VolumeKey(engine=copied.engine, name=copied.name)
 
 
 async def _remove_directory(directory: Path) -> None:

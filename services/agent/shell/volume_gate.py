@@ -16,7 +16,12 @@ from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyContext
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volume_mounts, get_volume_engine
+from swarmbus.kit.model.storage.local_volumes import (
+    VolumeKey,
+    find_local_volume_mounts,
+    get_volume_engine,
+    get_volume_key,
+)
 
 
 class VolumeGate:
@@ -157,7 +162,7 @@ def _find_hook_volume(entry: ManagedTask) -> VolumeKey | None:
     copy = entry.spec.task.copies
     if copy is None or not copy.is_backup or not (copy.before or copy.after):
         return None
-    return VolumeKey(engine=copy.engine, name=copy.name)
+    return get_volume_key(copy)
 
 
 async def _has_started(controller: Controller) -> bool:

@@ -12,9 +12,10 @@ from swarmbus.ca.core.issuance import node_of_key
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.cluster_specs import CaConfig, ClusterSpec
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.security import tokens
-from swarmbus.kit.model.states import NodeState, Role
+from swarmbus.kit.model.states import Role
 from swarmbus.kit.state.view import StoreView
 
 CERTIFICATE_VALIDITY_MIN_S = 3600.0
@@ -47,7 +48,7 @@ def role_of_token(cluster: Cluster, token: str) -> Role:
 def check_worker_limit(view: StoreView, role: Role) -> None:
     """Raise FailedPrecondition if a node with this role would exceed the size limit of a cluster."""
     workers = (node for node in view.nodes.values() if node.role is Role.WORKER)
-    if role is Role.WORKER and sum(node.status.state is not NodeState.DOWN for node in workers) >= WORKERS_MAX:
+    if role is Role.WORKER and sum(is_node_up(node) for node in workers) >= WORKERS_MAX:
         raise FailedPrecondition(
             f"the cluster has reached its limit of {WORKERS_MAX:,} workers: remove a node, or create another cluster"
         )

@@ -12,13 +12,13 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from swarmbus.agent.taskd.processes import become_subreaper, find_descendant_pids
 from swarmbus.cli.demo import nodes
 from swarmbus.cli.demo.load import LoadGenerator
 from swarmbus.client.blocking import BlockingClient
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.liveness import is_leader_node
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 
 ADDRESSES = ("127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.0.4")
@@ -181,11 +181,7 @@ class Demo:
     def _query_leader_from_node(self, observer: nodes.DemoNode) -> list[nodes.DemoNode]:
         try:
             with BlockingClient(observer.control_socket) as client:
-                leaders = {
-                    node.description.hostname
-                    for node in client.nodes.list()
-                    if node.manager_status is not None and node.manager_status.leader
-                }
+                leaders = {node.description.hostname for node in client.nodes.list() if is_leader_node(node)}
         except SwarmError:
             return []
         return [node for node in self.nodes if node.name in leaders]
@@ -193,7 +189,7 @@ class Demo:
 
 def _add_demo_label(spec: ServiceSpec) -> ServiceSpec:
     labels = {**spec.annotations.labels, "demo.written": "while the leader was gone"}
-    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+    return replace_labels(spec, labels)
 
 
 def wait_until(condition: Callable[[], object], description: str) -> None:

@@ -7,8 +7,8 @@ from enum import StrEnum
 
 from msgspec import field
 
-from swarmbus.cli.formatting.output import format_count
 from swarmbus.kit.model.status.remedy import Remedy, SuggestedCommand, suggest
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.value import Value
 
 

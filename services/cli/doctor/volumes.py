@@ -13,6 +13,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.status.remedy import get_remedy
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
 from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.text import format_names
 
 VOLUMES_TIMEOUT_S = 3.0
 LISTED_MAX = 10
@@ -50,11 +51,10 @@ def check_node_pinned_tasks(
     pinned = [each for each in entries if each.volume.kept and each.used_by]
     descriptions = [
         f"{', '.join(each.used_by)} on {names.get(each.volume.node_id, each.volume.node_id)} ({each.volume.name})"
-        for each in pinned[:LISTED_MAX]
+        for each in pinned
     ]
     if descriptions:
-        more = f" and {len(pinned) - LISTED_MAX} more" if len(pinned) > LISTED_MAX else ""
         yield ok_finding(
             "data",
-            f"pinned to their volumes: {'; '.join(descriptions)}{more}. To unpin a cache, set {NO_PIN_OPTION} on the mount",
+            f"pinned to their volumes: {format_names(descriptions, LISTED_MAX, '; ')}. To unpin a cache, set {NO_PIN_OPTION} on the mount",
         )

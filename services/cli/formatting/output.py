@@ -58,11 +58,6 @@ class TableCell(NamedTuple):
 Row = Sequence[str | TableCell]
 
 
-def format_count(number: int, noun: str) -> str:
-    """Format a count with its noun: 1 task, 2 tasks."""
-    return f"{number} {noun}{'' if number == 1 else 's'}"
-
-
 class CommandOutput:
     """A command's output streams. Results go to ``out``; progress and errors go to ``err``."""
 

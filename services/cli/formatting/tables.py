@@ -11,13 +11,15 @@ from swarmbus.cli.formatting.output import Row, TableCell, TextStyle
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Cluster, Node, Service, Task
-from swarmbus.kit.model.states import Availability, NodeState, PublishMode, Reachability, TaskState
+from swarmbus.kit.model.states import Availability, PublishMode, Reachability, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
 from swarmbus.kit.model.status.short_references import SHORT_ID
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.image_names import format_image, split_image
 from swarmbus.kit.model.syntax.time_format import format_time_ago
+from swarmbus.kit.model.text import bracket_host
 from swarmbus.kit.model.workloads.scaling_text import list_replica_notes
 
 RUNS_MAX = 44
@@ -62,7 +64,7 @@ def build_node_rows(nodes: Iterable[Node], *, local_node_id: str, now: float, no
 def _get_node_status_style(node: Node) -> TextStyle:
     if expected_by(node):
         return TextStyle.WAITING
-    if node.status.state is not NodeState.READY:
+    if not is_node_ready(node):
         return TextStyle.BAD
     return TextStyle.GOOD if node.spec.availability is Availability.ACTIVE else TextStyle.WAITING
 
@@ -137,7 +139,7 @@ def format_ports(ports: Iterable[specs.PortConfig]) -> str:
     """Format published ports as ``*:8080->80/tcp``. The prefix is ``host`` in host mode, or the port's addresses."""
     formatted = []
     for port in ports:
-        addresses = ",".join(f"[{each}]" if ":" in each else each for each in port.ingress.addresses)
+        addresses = ",".join(bracket_host(each) for each in port.ingress.addresses)
         where = "host" if port.publish_mode is PublishMode.HOST else addresses or "*"
         formatted.append(f"{where}:{port.published_port or '?'}->{port.target_port}/{port.protocol.value}")
     return ", ".join(formatted)
@@ -195,7 +197,7 @@ def build_task_rows(
 
 def get_unready_node_states(nodes: Iterable[Node]) -> dict[NodeId, str]:
     """Return the state of each node that isn't ready."""
-    return {node.id: format_node_state(node).lower() for node in nodes if node.status.state is not NodeState.READY}
+    return {node.id: format_node_state(node).lower() for node in nodes if not is_node_ready(node)}
 
 
 def _format_task_state_cell(task: Task, node_states: Mapping[NodeId, str], now: float) -> TableCell:

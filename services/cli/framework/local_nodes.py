@@ -13,6 +13,7 @@ import re
 
 from swarmbus.client.socket import SOCKET_VARIABLE
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.text import format_names
 
 UNIX_SOCKETS = "/proc/net/unix"
 CONTROL_SOCKET = "/control.sock"
@@ -103,10 +104,9 @@ def other_clusters_notice(socket: str) -> str:
     ]
     if not others:
         return ""
-    more = f" and {len(others) - MAX_LISTED_SOCKETS} more" if len(others) > MAX_LISTED_SOCKETS else ""
     return (
         f"through {own}; to use another cluster, set --socket or ${SOCKET_VARIABLE}: "
-        f"{', '.join(others[:MAX_LISTED_SOCKETS])}{more}"
+        f"{format_names(others, MAX_LISTED_SOCKETS)}"
     )
 
 

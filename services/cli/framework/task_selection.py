@@ -8,9 +8,9 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters, TaskReply
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.text import format_names
 from swarmbus.operations.scaling import build_no_task_error
 
-MAX_LISTED_TASKS = 5
 TASK_HELP = "task ID, SERVICE.SLOT, or a service with one running task"
 
 
@@ -35,9 +35,8 @@ async def find_task(context: Context, ref: str) -> TaskReply:
         return await tasks.get(running[0].id)
     if not running:
         raise build_no_task_error(service)
-    names = ", ".join(f"{ref}.{task.slot or task.node_id}" for task in running[:MAX_LISTED_TASKS])
-    more = ", …" if len(running) > MAX_LISTED_TASKS else ""
-    raise FailedPrecondition(f"service {ref!r} has {len(running)} running tasks: specify one of {names}{more}")
+    names = format_names(f"{ref}.{task.slot or task.node_id}" for task in running)
+    raise FailedPrecondition(f"service {ref!r} has {len(running)} running tasks: specify one of {names}")
 
 
 async def list_running_tasks(client: Client, service: Service) -> list[Task]:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 
 from swarmbus.cli.formatting.image_copies import COPYING, UNVERIFIED
-from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.node.cleanup import LOG_LEVEL, Reporter, clean_up_node
 from swarmbus.cli.node.progress import open_cli_message_bus, query_status, stop_node
 from swarmbus.kit import errors
@@ -26,6 +25,7 @@ from swarmbus.kit.messages import control, supervise
 from swarmbus.kit.messages.method import MANAGER
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.runtime.ids import create_system_rng
 from swarmbus.kit.runtime.log import set_up
 from swarmbus.supervisor.config import NodeSettings

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from swarmbus.cli.formatting.output import format_count
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.runtime.host.processes import find_pids_with_open_files
 from swarmbus.supervisor.config import NodeSettings
 

@@ -10,7 +10,6 @@ from getpass import getpass
 from pathlib import Path
 
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
@@ -25,6 +24,7 @@ from swarmbus.kit.model.extensions import LEADER_KINDS
 from swarmbus.kit.model.objects import Config, Extension, LocalVolume, Resource, Secret, Service
 from swarmbus.kit.model.restored_services import restores_previous_spec
 from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.text import format_count, format_names
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.runtime.text_files import format_secret_path, read_text
@@ -147,7 +147,7 @@ async def _restore_backup(context: Context, flags: argparse.Namespace) -> None:
     copies = [each for each in content.objects if isinstance(each, LocalVolume)]
     if unpinned := sorted({each.name for each in copies} - {each.name for each in copies if each.kept}):
         context.output.print_to_stderr(
-            f"warning: these volumes were not pinned, so their tasks can start with an empty one: {_format_names(unpinned)}"
+            f"warning: these volumes were not pinned, so their tasks can start with an empty one: {format_names(unpinned, NAMES_MAX)}"
         )
     context.output.print_to_stderr("services start as capacity allows; run `swarmctl service ls` to see their progress")
 
@@ -171,13 +171,9 @@ async def _report_awaited_volumes(context: Context) -> None:
     entries = await context.client.volumes.list_local() if former else ()
     if names := sorted(each.volume.name for each in entries if each.volume.kept and each.volume.node_id in former):
         context.output.print_to_stderr(
-            f"services that mount these volumes wait until all hosts rejoin, or you pin a copy: {_format_names(names)}; "
+            f"services that mount these volumes wait until all hosts rejoin, or you pin a copy: {format_names(names, NAMES_MAX)}; "
             "run `swarmctl why` to see what is missing"
         )
-
-
-def _format_names(names: list[str]) -> str:
-    return ", ".join(names[:NAMES_MAX]) + (f", and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else "")
 
 
 async def _objects_not_in_backup(context: Context, content: BackupContent) -> list[str]:

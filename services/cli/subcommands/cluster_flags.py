@@ -14,6 +14,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.kit.model import parsing as text
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, ClusterSpec
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.spec.error_collector import ErrorCollector
 
 
@@ -218,5 +219,5 @@ def apply_setting_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argpa
     if flags.acme_directory is not None:
         labels = {name: text for name, text in spec.annotations.labels.items() if name != ACME_DISABLED_LABEL}
         labels |= {} if spec.acme.directory else {ACME_DISABLED_LABEL: "true"}
-        spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
+        spec = replace_labels(spec, labels)
     return spec

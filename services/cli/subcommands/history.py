@@ -27,6 +27,7 @@ from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.flatten import flatten_json
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.text import truncate
 from swarmbus.kit.state.tables import Table, decode_object, get_unique_name
 
 CHANGES_MAX = 12
@@ -116,7 +117,7 @@ def format_field_changes(event: ObjectEvent, *, is_short: bool, no_trunc: bool) 
         if is_short:
             texts = [_shorten_value(path, each, texts) for each in texts]
         if not no_trunc:
-            texts = [each if len(each) <= VALUE_MAX else each[: VALUE_MAX - 1] + "…" for each in texts]
+            texts = [truncate(each, VALUE_MAX) for each in texts]
         lines.append(f"{path}: {' → '.join(texts)}")
     return lines
 

@@ -15,6 +15,7 @@ from swarmbus.cli.framework.parser import (
     boolean_flag,
 )
 from swarmbus.cli.framework.saved_contexts import SavedContexts
+from swarmbus.kit.model.text import format_names
 from swarmbus.operations.ssh.addresses import SSH
 
 _VOLUMES_MAX = 10
@@ -64,8 +65,7 @@ async def _uninstall_host(context: Context, flags: argparse.Namespace) -> None:
     if result.kept:
         report(f"kept {', '.join(result.kept)}")
     if names := result.docker_volumes:
-        more = f", and {len(names) - _VOLUMES_MAX} more" if len(names) > _VOLUMES_MAX else ""
-        report(f"Docker's volumes stay on the host, with their data: {', '.join(names[:_VOLUMES_MAX])}{more}")
+        report(f"Docker's volumes stay on the host, with their data: {format_names(names, _VOLUMES_MAX)}")
     if result.standby:
         report(f"warning: these migrated services are still stopped in Docker Swarm: {result.standby}")
         report("  hint: to start them there, run `docker stack deploy` with their stack files")

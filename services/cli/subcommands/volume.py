@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.filters import apply_filters, make_list_flags_adder
 from swarmbus.cli.formatting.listing import print_object_details, show_list
-from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
@@ -36,6 +35,7 @@ from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.paused_activities import may_have_original_data
 from swarmbus.kit.model.status.volume_availability import Nodes, get_volume_node_name
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
+from swarmbus.kit.model.text import format_count
 from swarmbus.operations.local_volumes import format_removal_prompt
 
 

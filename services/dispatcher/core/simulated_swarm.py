@@ -22,8 +22,9 @@ from swarmbus.dispatcher.core.tasks.lifecycle import NewId
 from swarmbus.kit.messages.session import ReportVolumes, StatusUpdate
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, SessionId, TaskId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Object, Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import DOCKER, HeldVolume, VolumeKey, get_volume_key
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, encode_object
@@ -63,7 +64,7 @@ class SimulatedSwarm:
         version = max((obj.meta.version for obj in placed), default=0)
         for state in (self._store, self.state):
             state.apply_committed_changes(version, changes, self.now)
-        self.responsive_nodes |= {node.id for node in self.state.nodes.values() if node.status.state is NodeState.READY}
+        self.responsive_nodes |= {node.id for node in self.state.nodes.values() if is_node_ready(node)}
         for volume in self.state.local_volumes.values():
             self.held.setdefault(volume.node_id, {})[get_volume_key(volume.held)] = volume.held
 

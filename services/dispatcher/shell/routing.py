@@ -38,6 +38,7 @@ from swarmbus.kit.messages.routes import (
     WatchRoutes,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Object, Secret, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
@@ -184,7 +185,7 @@ class RoutingTablePublisher:
 
     def defer_task_shutdown(self, old: Object | None, new: Object | None) -> None:
         """Withhold a task's shutdown from its node while traffic may still be routed to it."""
-        is_newly_stopping = not isinstance(old, Task) or old.desired_state <= TaskState.COMPLETE
+        is_newly_stopping = not isinstance(old, Task) or is_task_active(old)
         routes = self._routes.builder
         for draining, builder in ((self._gateways, routes), (self._overlay_nodes, self._overlays.builder)):
             if isinstance(new, Task) and new.desired_state > TaskState.COMPLETE and builder.routes_to(new):

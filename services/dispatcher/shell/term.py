@@ -62,6 +62,7 @@ from swarmbus.kit.messages.session import (
     UpdateVolumes,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId, TaskId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.node_status_messages import NOT_BACK, STOPPED, expected_by
@@ -391,7 +392,7 @@ class LeaderTerm:
         unknown_status = NodeUpdate(state=NodeState.UNKNOWN, message=LEADER_CHANGED)
         for node in awaited:
             yield
-            if self.state.nodes[node].status.state is NodeState.READY:
+            if is_node_ready(self.state.nodes[node]):
                 self._apply_node_update(node, unknown_status)
         return awaited
 

@@ -36,6 +36,7 @@ from swarmbus.features.releases.interface.planning import (
     SourceBuildsPart,
     choose_image_tag,
 )
+from swarmbus.kit.model.text import format_names
 from swarmbus.operations.context import Context
 from swarmbus.spec.stack.build import ImageBuildOptions
 
@@ -45,7 +46,7 @@ async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpt
     selections = dict.fromkeys((x.folder, x.include, x.secret_files) for x in builds.values() if x.folder is not None)
     for selection in selections:
         if names := await asyncio.to_thread(source_files.list_excluded_secret_files, *selection):
-            listed = source_files.format_names(names)
+            listed = format_names(names)
             context.output.print_to_stderr(f"warning: files with keys or passwords are not uploaded: {listed}")
             context.output.print_to_stderr(
                 "  hint: use `swarmctl secret create` to pass secrets to an application, or name the file in x-include "

@@ -8,12 +8,11 @@ from swarmbus.features.recovery.workflows.settings import fetch_settings, get_de
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
 from swarmbus.features.volume_backups.workflows.recovery_parts import ClusterSourcesPart
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.operations.context import Context
 
 
 async def _fetch_sources(context: Context) -> list[RecoverySource]:
-    settings = await fetch_settings(context) if await context.get_role() is UserRole.ADMIN else None
+    settings = await fetch_settings(context) if await context.is_admin() else None
     if settings is None:
         return []
     clusters = ((settings.cluster_id, None), *((each.cluster_id, each.until) for each in settings.predecessors))

@@ -10,7 +10,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.status.backup_messages import reports_live_sqlite
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, is_background_copy
+from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key, is_background_copy
 
 SAVE: Final = ("swarmctl", "volume", "save")
 FILL: Final = ("swarmctl", "volume", "fill")
@@ -119,7 +119,7 @@ def format_consistency_remedy(
     copy, is_cluster = job.copies, is_background_copy(job)
     to = select_job("--to", is_cluster=is_cluster)
     assert copy is not None, "a backup job copies a volume"
-    key = VolumeKey(engine=copy.engine, name=copy.name)
+    key = get_volume_key(copy)
     drivers = {x.spec.task.driver for x in services if not x.spec.task.copies and can_mount_volume(x.spec.task, key)}
     # A container has no swarmctl, and a user's job can run on a node whose release lacks the hook.
     if is_cluster and drivers == {"process"} and not copy.before and reports_live_sqlite(warning):

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from swarmbus.gateway.core.dns import list_discoverable_backends
 from swarmbus.kit.messages.routes import Backend, Route
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.text import format_address
 
 LABELS = "traefik.http."
 Tree = dict[str | int, "Tree | str | bool | int | list[str] | list[Tree]"]
@@ -255,4 +256,4 @@ def _build_load_balancer_config(wanted: object, ports: Sequence[Route]) -> Tree:
 
 
 def format_backend_address(backend: Backend) -> str:
-    return f"[{backend.addr}]:{backend.port}" if ":" in backend.addr else f"{backend.addr}:{backend.port}"
+    return format_address(backend.addr, backend.port)

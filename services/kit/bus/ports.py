@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.networking.node_ports import JOIN_OFFSET, RAFT_OFFSET
+from swarmbus.kit.model.text import format_address
 
 PORT_MAX = 65535
 
@@ -48,11 +49,6 @@ def parse_address(text: str, *, path: str = "address") -> HostPort:
     if not port_text.isascii() or not port_text.isdigit() or int(port_text[:6]) > PORT_MAX:
         raise _invalid_address_error(path, text, f"must have a port number from 0 to {PORT_MAX}")
     return HostPort(host, int(port_text))
-
-
-def format_address(host: str, port: int) -> str:
-    """Return ``host:port``, with an IPv6 host in brackets."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def derive_node_ports(text: str, *, path: str = "listen-remote-api") -> NodePorts:

@@ -43,6 +43,7 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.messages.method import MANAGER
+from swarmbus.kit.model.text import format_address
 from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.codec import encode_frame
 
@@ -198,7 +199,6 @@ async def dial_remote(
     clock: Clock,
 ) -> Connection:
     """Connect to a manager with CURVE. Tries each IP address of the host once."""
-    from swarmbus.kit.bus.ports import format_address  # noqa: PLC0415 - a local connection doesn't need ipaddress
 
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s

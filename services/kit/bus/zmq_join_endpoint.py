@@ -18,10 +18,10 @@ from contextlib import closing, suppress
 
 import zmq
 
-from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.bus.zmq_listener import RouterSocket
 from swarmbus.kit.bus.zmq_socket import DONTWAIT, TCP_OPTIONS, Context, Options, open_socket, resolve_host
 from swarmbus.kit.errors import DeadlineExceeded, Unavailable
+from swarmbus.kit.model.text import format_address
 
 REQUEST_BYTES_MAX = 256
 """A read of more bytes closes the connection. A client sends about 120 bytes in total."""

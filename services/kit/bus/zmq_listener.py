@@ -31,7 +31,6 @@ from swarmbus.kit.bus.handshake import encode_goaway, encode_welcome, read_hello
 from swarmbus.kit.bus.local_connect import is_uid_allowed
 from swarmbus.kit.bus.local_socket import ClaimedSocket
 from swarmbus.kit.bus.peer_accounts import describe_account
-from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.server_connection import ServerConnection, get_peer_limits, is_anonymous
 from swarmbus.kit.bus.zmq_admission import Authenticator, CurveAuthenticator, ZapHandler
@@ -65,6 +64,7 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.messages.method import USER
+from swarmbus.kit.model.text import format_address
 from swarmbus.kit.runtime.host.processes import raise_descriptor_limit
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.wire import frames

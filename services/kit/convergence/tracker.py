@@ -12,8 +12,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from swarmbus.kit.model.ids import SpecVersionId, TaskId, build_spec_version_id
+from swarmbus.kit.model.liveness import get_task_finish_time
 from swarmbus.kit.model.objects import Object, Service, SpecVersion, Task
-from swarmbus.kit.model.specs import Global, GlobalJob, Replicated, ReplicatedJob, RestartPolicy, ServiceSpec
+from swarmbus.kit.model.specs import (
+    Global,
+    GlobalJob,
+    Replicated,
+    ReplicatedJob,
+    RestartPolicy,
+    ServiceSpec,
+    is_global,
+    is_job,
+)
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import SlotKey, get_slot_key
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
@@ -215,7 +225,7 @@ class Convergence:
             return Stage.WORKING, update.message
         if self._is_idle_until_next_run(groups):
             return Stage.CONVERGED, "waiting for its next run"
-        if not groups and isinstance(self._service.spec.mode, Global | GlobalJob):
+        if not groups and is_global(self._service.spec):
             return Stage.WORKING, "waiting for the first task"
         if done == desired and (self._is_job or len(groups) == desired):
             return Stage.CONVERGED, self._describe_converged_state(groups)
@@ -289,7 +299,7 @@ class Convergence:
 
     @property
     def _is_job(self) -> bool:
-        return isinstance(self._service.spec.mode, ReplicatedJob | GlobalJob)
+        return is_job(self._service.spec)
 
     def _is_running_current_spec(self, task: Task) -> bool:
         return task.status.state == TaskState.RUNNING and self.has_current_spec(task)
@@ -326,7 +336,7 @@ def _count_restarts(policy: RestartPolicy, group: Group) -> int:
     head = group[0]
     kind = (head.spec_version, head.job_iteration)
     same = sorted(task.meta.created_at for task in group if (task.spec_version, task.job_iteration) == kind)
-    ended_at = head.status.applied_at or head.status.timestamp
+    ended_at = get_task_finish_time(head)
     since = ended_at - policy.window_s if policy.window_s else 0.0
     return sum(created_at >= since for created_at in same[1:])
 

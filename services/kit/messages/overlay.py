@@ -15,8 +15,7 @@ from swarmbus.kit.messages.method import NODES, Call, Empty, Owner, Part, declar
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.networking.network_rules import ROUTER
 from swarmbus.kit.model.networking.subnets import format_ip_address
-from swarmbus.kit.model.objects import Network, NetworkAddresses
-from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.objects import Network, NetworkAddresses, get_stack_name
 from swarmbus.kit.model.typed_data.report_types import TunnelReport
 from swarmbus.kit.model.value import Value
 
@@ -69,7 +68,7 @@ def to_overlay_network(network: Network, *, encrypted: bool = True) -> OverlayNe
         ),
         internal=network.spec.internal,
         encrypted=encrypted,
-        stack=network.spec.annotations.labels.get(STACK_LABEL, ""),
+        stack=get_stack_name(network),
     )
 
 

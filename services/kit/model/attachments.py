@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.kit.model.attachment_keys import RequestEntry, format_request_key, parse_request_key
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.typed_data.keys import ServiceKey
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
@@ -135,7 +136,7 @@ def without_attachments(spec: ServiceSpec) -> ServiceSpec:
     networks = tuple(use for use in spec.task.networks if all(use.target != x.network for x in attachments))
     if is_confined(spec.task):  # Without a network, it would get the host's. No attachment adds a process's first one.
         networks = networks or spec.task.networks[:1]
-    return ATTACHMENTS.write(replace(spec, task=replace(spec.task, container=container, networks=networks)), None)
+    return ATTACHMENTS.write(replace_task(spec, container=container, networks=networks), None)
 
 
 def with_attached_network_ids(spec: ServiceSpec, ids: Mapping[str, str]) -> ServiceSpec:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.objects import Cluster, Volume
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.remedy import Remedy, swarmctl
 
@@ -42,7 +43,7 @@ def is_rehearsal(cluster: Cluster | None) -> bool:
 
 def with_original_data(volume: Volume) -> Volume:
     labels = {**volume.spec.annotations.labels, _ORIGINAL_DATA_LABEL: "true"}
-    return replace(volume, spec=replace(volume.spec, annotations=replace(volume.spec.annotations, labels=labels)))
+    return replace(volume, spec=replace_labels(volume.spec, labels))
 
 
 def may_have_original_data(cluster: Cluster | None, volume: Volume) -> bool:
@@ -59,13 +60,13 @@ def get_schedule_activity(job: ServiceSpec) -> Activity:
 
 def with_all_paused(spec: ClusterSpec) -> ClusterSpec:
     labels = {**spec.annotations.labels, **{_LABEL_PREFIX + each: "true" for each in Activity}}
-    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+    return replace_labels(spec, labels)
 
 
 def with_resumed(spec: ClusterSpec, activities: Iterable[str]) -> ClusterSpec:
     resumed = {_LABEL_PREFIX + each for each in activities}
     labels = {name: value for name, value in spec.annotations.labels.items() if name not in resumed}
-    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+    return replace_labels(spec, labels)
 
 
 def format_resume_command(activity: Activity) -> Remedy:

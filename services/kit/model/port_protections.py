@@ -17,6 +17,7 @@ from swarmbus.kit.model.networking.ingress import LABELS, is_tls
 from swarmbus.kit.model.networking.port_coverage import list_covered_ports, list_written_ports
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict
+from swarmbus.kit.model.spec_edits import add_labels, replace_labels, replace_ports
 from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.validation.validate import find_service_errors
@@ -107,7 +108,7 @@ def take_drop_label(spec: ServiceSpec) -> tuple[ServiceSpec, tuple[str, ...]]:
     """Return a spec without ``DROP_LABEL``, and the protections that the label names."""
     labels = dict(spec.annotations.labels)
     named = tuple(filter(None, map(str.strip, labels.pop(DROP_LABEL, "").split(","))))
-    return _with_labels(spec, labels), named
+    return replace_labels(spec, labels), named
 
 
 def keep_protections(restored: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
@@ -122,7 +123,7 @@ def keep_protections(restored: ServiceSpec, current: ServiceSpec) -> ServiceSpec
     protected = (
         merged if is_valid and not list_changed_protections(current, merged) else _with_ports_of(restored, current)
     )
-    return _with_labels(protected, protected.annotations.labels | _select_labels(current, MAINTENANCE_LABEL))
+    return add_labels(protected, _select_labels(current, MAINTENANCE_LABEL))
 
 
 def describe_kept_protections(wanted: ServiceSpec, current: ServiceSpec) -> str:
@@ -203,7 +204,7 @@ def _copy_options(
             if name and (text := source.annotations.labels.get(f"{LABELS}{given_name}.{option}")) is not None:
                 labels[f"{LABELS}{name}.{option}"] = text
     ports[index] = replace(port, ingress=ingress)
-    return _with_labels(replace(spec, endpoint=replace(spec.endpoint, ports=tuple(ports))), labels)
+    return replace_labels(replace_ports(spec, ports), labels)
 
 
 def _with_ports_of(spec: ServiceSpec, source: ServiceSpec) -> ServiceSpec:
@@ -214,12 +215,8 @@ def _with_ports_of(spec: ServiceSpec, source: ServiceSpec) -> ServiceSpec:
         ports = tuple(replace(port, target_port=min(own)) for port in ports)
         given = {key.replace(f"{LABELS}{min(theirs)}.", f"{LABELS}{min(own)}."): x for key, x in given.items()}
     labels = {key: value for key, value in spec.annotations.labels.items() if not key.startswith(LABELS)}
-    return _with_labels(replace(spec, endpoint=replace(spec.endpoint, ports=ports)), labels | given)
+    return replace_labels(replace_ports(spec, ports), labels | given)
 
 
 def _select_labels(spec: ServiceSpec, *prefixes: str) -> dict[str, str]:
     return {key: value for key, value in spec.annotations.labels.items() if key.startswith(prefixes)}
-
-
-def _with_labels(spec: ServiceSpec, labels: dict[str, str]) -> ServiceSpec:
-    return replace(spec, annotations=replace(spec.annotations, labels=labels))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from swarmbus.kit.errors import Problem
+from swarmbus.kit.model.text import truncate
 
 FOUND_MAX = 500
 """Maximum number of reported errors. The user sees further errors after fixing these."""
@@ -29,7 +30,7 @@ class Problems:
         if self.is_full:
             return
         text = str(value)
-        text = text if len(text) <= _VALUE_LENGTH_MAX else text[: _VALUE_LENGTH_MAX - 1] + "…"
+        text = truncate(text, _VALUE_LENGTH_MAX)
         self.found.append(Problem(path=path, reason=reason, value=text, hint=hint))
 
     def check_minimum(self, path: str, value: float, least: float, hint: str = "") -> None:

@@ -12,11 +12,13 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.firewall.blocked_ports import BlockedPort
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, effective_port, is_tls
 from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import PortConfig
-from swarmbus.kit.model.states import NodeState, Protocol, PublishMode
+from swarmbus.kit.model.states import Protocol, PublishMode
+from swarmbus.kit.model.text import bracket_host
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
@@ -53,7 +55,7 @@ class PublishedAddress(Value, frozen=True, kw_only=True):
     @property
     def authority(self) -> str:
         """The host and port, as in a URL."""
-        host, number = f"[{self.host}]" if ":" in self.host else self.host, self.port.published_port
+        host, number = bracket_host(self.host), self.port.published_port
         return host if self.is_http and number == {"http": 80, "https": 443}[self.scheme] else f"{host}:{number}"
 
     @property
@@ -114,7 +116,7 @@ def choose_node(nodes: Sequence[Node], constraints: tuple[str, ...], preferred: 
     parsed = parse_constraints(constraints)
     matching = [each for each in nodes if satisfies_all_constraints(each, parsed)]
     candidates = [each for each in matching if not get_site(each)] or matching
-    serving = (each for each in candidates if each.status.state is NodeState.READY and each.status.addr)
+    serving = (each for each in candidates if is_node_ready(each) and each.status.addr)
     return min(serving, key=lambda each: (each.id not in preferred, each.manager_status is None), default=None)
 
 

@@ -425,6 +425,16 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
     """Shell commands that print a number, by metric name. They run in one of the tasks. Not in SwarmKit."""
 
 
+def is_job(spec: ServiceSpec) -> bool:
+    """Return whether a service's tasks run to completion."""
+    return isinstance(spec.mode, ReplicatedJob | GlobalJob)
+
+
+def is_global(spec: ServiceSpec) -> bool:
+    """Return whether a service has one slot per node."""
+    return isinstance(spec.mode, Global | GlobalJob)
+
+
 class NodeSpec(Value, frozen=True, kw_only=True):
     """The desired state of a node."""
 

@@ -15,6 +15,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from msgspec import Struct, field
 
+from swarmbus.kit.model.text import format_address
 from swarmbus.kit.runtime.telemetry.http_server import read_next_http_event
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ async def send_request(
     reader, writer = await (asyncio.open_connection(host, port, ssl=context) if via is None else _connect_to_proxy(via))
     try:
         if via is not None and context is not None:
-            await _open_tunnel(via, f"[{host}]:{port}" if ":" in host else f"{host}:{port}", reader, writer)
+            await _open_tunnel(via, format_address(host, port), reader, writer)
             await writer.start_tls(context, server_hostname=host)
         writer.write(head)
         if body:

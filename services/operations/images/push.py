@@ -46,9 +46,11 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
 from swarmbus.kit.messages.images import RegistryImage, StoreTask
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Platform, PortConfig, ServiceSpec
-from swarmbus.kit.model.states import LogStream, TaskState
+from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.syntax import image_names
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.workloads.restarts import OWN_RECOVERY_S
@@ -134,7 +136,7 @@ def build_image_store_spec(name: str = SERVICE) -> ServiceSpec:
     spec = service_spec(name, command=command, replicas=None, ports=(ENGINES, NODES))
     # Disable isolation, because the store must write its images to a directory that outlives the task.
     container = replace(spec.task.container, isolation="none")
-    return declare_system_task(replace(spec, task=replace(spec.task, container=container)), ImageStore())
+    return declare_system_task(replace_task(spec, container=container), ImageStore())
 
 
 async def choose_push_stack(context: Context, image: str) -> str:
@@ -353,7 +355,7 @@ async def _open_cluster_store(context: Context) -> _UploadTarget:
 async def _list_running_tasks(context: Context, service: Service) -> Sequence[StoreTask]:
     """Return the service's running tasks, excluding those on nodes that are down."""
     tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
-    running = (task for task in tasks if task.status.state is task.desired_state is TaskState.RUNNING)
+    running = (task for task in tasks if is_task_serving(task))
     return [StoreTask(id=task.id, node_id=task.node_id or NodeId("")) for task in running]
 
 

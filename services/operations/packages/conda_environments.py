@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.runtime.package_prefix import PLACEHOLDER, PREFIX_DIRECTORY, PREFIX_VARIABLE, relocate_directory
 from swarmbus.operations.cancelable_process import run_cancelable
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, walk_files
@@ -61,7 +62,7 @@ def read_activation(request: RuntimeRequest, prefix: Path) -> dict[str, str]:
     env |= {PREFIX_VARIABLE: str(prefix), "PATH": f"{prefix}/bin:{os.defpath}", "PLACEHOLDER": PLACEHOLDER}
     command = (bash, "--norc", "-c", _ACTIVATE)
     done = run_cancelable(command, "conda activation", request.canceled, _ACTIVATION_TIMEOUT_S, cwd=prefix, env=env)
-    found = dict(each.partition("=")[::2] for each in done.stdout.replace(str(prefix), PLACEHOLDER).split("\0"))
+    found = parse_assignments(done.stdout.replace(str(prefix), PLACEHOLDER).split("\0"))
     if done.returncode or "PATH" not in found:
         raise FailedPrecondition(f"the activation script of a conda package failed: {done.stderr.strip()[-1000:]}")
     found["PATH"] = ":".join(each for each in found["PATH"].split(":") if each.startswith(PLACEHOLDER))

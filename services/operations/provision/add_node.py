@@ -16,11 +16,12 @@ from contextlib import suppress
 import msgspec
 
 from swarmbus import VERSION
-from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.sites import SITE_LABEL, find_relay, get_site, is_reached_by_tunnel, supports_sites
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.states import NodeState, Role
+from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.text import format_address
 from swarmbus.kit.model.typed_data.node_reports import TUNNEL
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
@@ -175,9 +176,7 @@ async def add_node(context: Context, target: str, role: Role, settings: Mapping[
     timeout_message = (
         f"node {started.node_id} is running but not ready: run `swarmctl why {started.node_id}` for details"
     )
-    node = await wait_for_node(
-        context, started.node_id, lambda it: it.status.state is NodeState.READY, READY_TIMEOUT_S, timeout_message
-    )
+    node = await wait_for_node(context, started.node_id, is_node_ready, READY_TIMEOUT_S, timeout_message)
     if info.is_node and not get_site(node):
         new = new._replace(is_manager=node.role is Role.MANAGER, joined=node)
         await asyncio.to_thread(check_reachability, new, nodes, report, deferred.append)

@@ -14,6 +14,7 @@ from swarmbus.kit.model.firewall.report import (
     is_command_persistent,
 )
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.typed_data.report_types import FirewallReport
 
 FIREWALL_RULE: Final = "blocked by its firewall"
@@ -83,7 +84,7 @@ def describe_blocked_paths(paths: Iterable[BlockedPath], nat_remedy: str) -> Ite
     for path in paths:
         by_target.setdefault(path.target, []).append(path)
     for target, blocked in by_target.items():
-        sources = _format_names([each.source for each in blocked])
+        sources = format_names(dict.fromkeys(each.source for each in blocked), _NAMES_MAX)
         reasons = {each.port: each.reason for each in sorted(blocked, key=lambda each: each.port.number)}
         ports = ", ".join(f"{port} ({reason})" for port, reason in reasons.items())
         effects = dict.fromkeys(port.purpose.value.format(sources=sources, target=target.name) for port in reasons)
@@ -104,8 +105,3 @@ def suggest_fixes(target: Endpoint, ports: Sequence[NodePort], nat_remedy: str) 
         yield f"allow {names} from the other nodes in each firewall in front of {target.name}, including the provider's"
         if is_private_address(target.address):
             yield f"if {target.name} is behind NAT, {nat_remedy}"
-
-
-def _format_names(names: Sequence[str]) -> str:
-    unique = list(dict.fromkeys(names))
-    return ", ".join(unique[:_NAMES_MAX]) + f", and {len(unique) - _NAMES_MAX} more" * (len(unique) > _NAMES_MAX)

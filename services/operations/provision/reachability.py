@@ -19,11 +19,12 @@ import msgspec
 
 from swarmbus.kit.bus.ports import HostPort, derive_node_ports, parse_address
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.liveness import is_leader_node, is_node_ready
 from swarmbus.kit.model.networking.ip_addresses import is_loopback_host
 from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.states import NodeState, Protocol
+from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.node_status_messages import format_node_name
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.operations.provision import remote_install, remote_probe
@@ -165,11 +166,9 @@ def suggest_manager_fixes(nodes: Sequence[Node], *, is_manager: bool) -> Iterato
 def _select_peers(new: NewNode, nodes: Sequence[Node]) -> list[Node]:
     """Return the other ready nodes, with the leader and the managers first. A loopback address has no path to check."""
     own_id = new.joined.id if new.joined else ""
-    ready = [
-        each for each in nodes if each.status.state is NodeState.READY and each.id != own_id and not get_site(each)
-    ]
+    ready = [each for each in nodes if is_node_ready(each) and each.id != own_id and not get_site(each)]
     remote = [each for each in ready if each.status.addr and not is_loopback_host(each.status.addr)]
-    return sorted(remote, key=lambda each: (not _is_leader(each), each.manager_status is None))
+    return sorted(remote, key=lambda each: (not is_leader_node(each), each.manager_status is None))
 
 
 def _probe_both_directions(new: NewNode, peers: Sequence[Node]) -> _Findings:
@@ -252,7 +251,7 @@ def _probe_peers(new: NewNode, host: RemoteHost, peers: Sequence[Node]) -> Itera
 
 def _is_cut_off_from_leader(found: _Findings, peers: Sequence[Node]) -> bool:
     """Return whether Raft is blocked between the new host and the leader. Each needs its own connection to the other."""
-    leader = next(filter(_is_leader, peers), None)
+    leader = next(filter(is_leader_node, peers), None)
     if leader is None:
         return False
     name = format_node_name(leader)
@@ -301,7 +300,3 @@ def _to_endpoint(node: Node) -> Endpoint:
 
 def _to_key(port: NodePort) -> tuple[int, str]:
     return port.number, port.protocol.name.lower()
-
-
-def _is_leader(node: Node) -> bool:
-    return node.manager_status is not None and node.manager_status.leader

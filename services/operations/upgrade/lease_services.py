@@ -10,13 +10,14 @@ from typing import Final
 from swarmbus.kit.errors import DeadlineExceeded, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.status.node_status_messages import format_node_name
 from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN, RECOVERY_S
 from swarmbus.operations.context import Context
-from swarmbus.operations.task_replacements import START_TIMEOUT_S, explain_failed_start, is_serving
+from swarmbus.operations.task_replacements import START_TIMEOUT_S, explain_failed_start
 
 CHECK_INTERVAL_S: Final = 0.5
 
@@ -73,7 +74,7 @@ async def _list_services(context: Context) -> list[Service]:
 
 
 def _count_slots(tasks: Iterable[Task]) -> int:
-    return len({task.slot or task.node_id for task in tasks if is_serving(task)})
+    return len({task.slot or task.node_id for task in tasks if is_task_serving(task)})
 
 
 def _get_expected_slots(service: Service, before: Mapping[ServiceId, int]) -> int:

@@ -7,9 +7,10 @@ from collections.abc import Container, Iterable
 from msgspec import Struct
 
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_leader_node, is_node_ready
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.previous_release.wire_names import VERSION_CAPABILITIES
-from swarmbus.kit.model.states import NodeState, Reachability, Role
+from swarmbus.kit.model.states import Reachability, Role
 from swarmbus.kit.model.status.node_status_messages import format_node_name, format_node_state
 from swarmbus.operations.provision.install_archive import TargetPlatform, find_unsupported_reason
 
@@ -60,13 +61,13 @@ def upgrade_sort_key(node: Node, holders: Container[NodeId] = ()) -> tuple[bool,
 
     Among the workers and among the other managers, the nodes in ``holders``, which run a lease holder, come last.
     """
-    return node.role is Role.MANAGER, node.manager_status is not None and node.manager_status.leader, node.id in holders
+    return node.role is Role.MANAGER, is_leader_node(node), node.id in holders
 
 
 def has_rejoined(node: Node) -> bool:
     """Return whether a node is ready and, if it is a manager, reachable."""
     votes = node.manager_status is None or node.manager_status.reachability is Reachability.REACHABLE
-    return node.status.state is NodeState.READY and votes
+    return is_node_ready(node) and votes
 
 
 def find_restart_blocker(node: Node, others: Iterable[Node]) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from swarmbus.kit.messages.overlay import OverlayNode, OverlayPeer
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.text import format_address
 from swarmbus.kit.model.typed_data.report_types import TunnelReport
 from swarmbus.overlay.core.forwarded_ports import usable_namespace_addresses
 from swarmbus.overlay.core.known_networks import KnownNetworks
@@ -44,5 +45,5 @@ class SiteHealth:
             has_address_conflict=bool(own.room) and not addresses,
             unreachable=tuple(each.id for each in failed[:NODES_MAX]),
             last_handshake_at=next((int(x.last_handshake_at) for each, x in active if own.site and each.is_relay), 0),
-            endpoints={node: f"[{x.addr}]:{x.port}" if ":" in x.addr else f"{x.addr}:{x.port}" for node, x in relayed},
+            endpoints={node: format_address(x.addr, x.port) for node, x in relayed},
         )

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from swarmbus.kit.model import parsing
-from swarmbus.kit.model.specs import GlobalJob, Replicated, ReplicatedJob, ServiceSpec
+from swarmbus.kit.model.specs import Replicated, ServiceSpec, is_job
 from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.syntax.flatten import to_json_value
 from swarmbus.spec.error_collector import ErrorCollector
@@ -41,7 +41,7 @@ _INACTIVE_SETTINGS: Final[tuple[tuple[tuple[str, ...], Callable[[ServiceSpec], b
     (("--restart-delay-max",), lambda spec: spec.task.restart.backoff_factor == 1, "without --restart-backoff"),
     (
         ("--update-", "--rollback-"),
-        lambda spec: isinstance(spec.mode, ReplicatedJob | GlobalJob),
+        is_job,
         "on a job, which has no rolling updates",
     ),
     (

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.random_name import ENTROPY_BYTES, random_name
 from swarmbus.kit.model import parsing
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -89,7 +90,7 @@ def apply_flags_unchecked(
 ) -> ServiceSpec:
     """Return the spec with the flags that create and update share, without validating the result."""
     container = _with_image_and_command(reading, spec.task.container, spec.task.driver, flags)
-    spec = replace(spec, task=replace(spec.task, container=container))
+    spec = replace_task(spec, container=container)
     spec = apply_scalar_flags(reading, apply_list_flags(reading, spec, flags), flags)
     return apply_cluster_reference_flags(reading, spec, flags, known)
 

@@ -13,6 +13,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.networking.network_rules import BRIDGE
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.spec_edits import replace_labels, replace_task
 from swarmbus.kit.model.specs import (
     NetworkSpec,
     ServiceSpec,
@@ -58,7 +59,7 @@ def _normalize_spec_for_comparison(wanted: StackNetwork, existing: NetworkSpec) 
     spec = replace(wanted.spec, ipam_driver=existing.ipam_driver)
     labels = {name: value for name, value in spec.annotations.labels.items() if name != EXPIRY_LABEL}
     labels |= {name: value for name, value in existing.annotations.labels.items() if name == EXPIRY_LABEL}
-    spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
+    spec = replace_labels(spec, labels)
     if not wanted.any_driver and (spec.driver.name or BRIDGE) != (existing.driver.name or BRIDGE):
         return spec
     return replace(spec, driver=replace(spec.driver, name=existing.driver.name))
@@ -76,4 +77,4 @@ def with_network_ids(spec: ServiceSpec, existing: Mapping[str, Network]) -> Serv
         replace(each, target=existing[each.target].id) if each.target in existing else each
         for each in spec.task.networks
     )
-    return replace(spec, task=replace(spec.task, networks=networks))
+    return replace_task(spec, networks=networks)

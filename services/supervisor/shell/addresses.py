@@ -9,8 +9,9 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
-from swarmbus.kit.bus.ports import HostPort, NodePorts, format_address, parse_address
+from swarmbus.kit.bus.ports import HostPort, NodePorts, parse_address
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.text import format_address
 from swarmbus.kit.runtime.host.address_monitor import ADDRESSES, ROUTES, monitor_addresses
 
 _PROBE_ADDRESSES = ("192.0.2.1:9", "[2001:db8::1]:9")

@@ -12,6 +12,7 @@ from typing import NoReturn
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.processes import hide_from_oom_killer
 from swarmbus.kit.runtime.ids import SystemIds, create_system_rng
@@ -99,7 +100,7 @@ async def _run_node_until_stopped(
         return ExitCode.OK, ""
     if not isinstance(error, SwarmError):
         log.crash("broken invariant" if isinstance(error, AssertionError) else "unexpected error", error)
-    return _error_to_exit_code(error), str(error) or type(error).__name__
+    return _error_to_exit_code(error), describe_exception(error)
 
 
 def _error_to_exit_code(error: BaseException) -> ExitCode:

@@ -11,9 +11,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 from textwrap import shorten
 
-from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, WAIT, format_count, format_occurrence_count
+from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, WAIT, format_occurrence_count
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode, describe_reason
 from swarmbus.kit.model.status.short_references import shorten_references
+from swarmbus.kit.model.text import format_count
 from swarmbus.spec.json import Json
 
 LINES_MAX = 60

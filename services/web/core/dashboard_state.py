@@ -14,11 +14,12 @@ from msgspec.structs import replace
 
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, build_spec_version_id
+from swarmbus.kit.model.liveness import is_leader_node
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.security.host_access import service_host_access
-from swarmbus.kit.model.specs import GlobalJob, PortConfig, ReplicatedJob, Resources
+from swarmbus.kit.model.specs import PortConfig, Resources, is_job
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Reachability, TaskState
 from swarmbus.kit.model.status import health_summary, node_status_messages
@@ -27,6 +28,7 @@ from swarmbus.kit.model.status.short_references import shorten_references
 from swarmbus.kit.model.status.status_reasons import get_task_reason
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.image_names import format_image
+from swarmbus.kit.model.text import truncate
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, has_exited_as_planned
@@ -151,10 +153,6 @@ def shorten_state_messages(state: Json) -> Json:
     }
 
 
-def _truncate_text(text: str, limit: int) -> str:
-    return text if len(text) <= limit else f"{text[: limit - 1]}…"
-
-
 def is_reachable_manager(node: Node) -> bool:
     return node.manager_status is not None and node.manager_status.reachability is Reachability.REACHABLE
 
@@ -182,7 +180,7 @@ def _node_to_json(node: Node, name: str, reserved: Mapping[str, int], issues: Se
         "standing": health,
         "why": format_status_message(why),
         "role": node.role.value,
-        "leader": node.manager_status is not None and node.manager_status.leader,
+        "leader": is_leader_node(node),
         "unreachable": node.manager_status is not None and not is_reachable_manager(node),
         "state": "away" if node.status.archived else node_status_messages.format_node_state(node).lower(),
         "availability": node.spec.availability.value,
@@ -233,8 +231,8 @@ def _service_to_json(
         "mode": get_service_mode_name(spec),
         "running": running,
         "desired": status.desired,
-        "completed": status.completed if isinstance(spec.mode, ReplicatedJob | GlobalJob) else None,
-        "runs": format_image(container.image) or _truncate_text(f"{spec.task.driver}: {shlex.join(argv)}", RUNS_MAX),
+        "completed": status.completed if is_job(spec) else None,
+        "runs": format_image(container.image) or truncate(f"{spec.task.driver}: {shlex.join(argv)}", RUNS_MAX),
         "ports": [[port.published_port, port.target_port, port.protocol.value] for port in ports],
         "websites": _build_http_port_urls(ports, spec.annotations.labels),
         "certificate": next(iter(storage_view.list_tls_secret_names(spec)), ""),
@@ -256,7 +254,7 @@ def _service_to_json(
 def _describe_rest(service: Service, tasks: Sequence[Task]) -> str:
     """Return why a one-shot or periodic service runs too few tasks, or an empty string if it is still converging."""
     completion = get_completion(service.spec, tasks)
-    if completion is Completion.NEVER or isinstance(service.spec.mode, ReplicatedJob | GlobalJob):
+    if completion is Completion.NEVER or is_job(service.spec):
         return ""
     wanted = list(filter(health_summary.should_task_run, tasks))
     pending = [task for task in wanted if task.status.state is not TaskState.RUNNING]

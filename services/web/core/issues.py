@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN, format_count
+from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN
 from swarmbus.kit.model.status.issues import Issue, order_by_cause
 from swarmbus.kit.model.status.remedy import host_command, suggest
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.flatten import to_json_value
+from swarmbus.kit.model.text import format_count
 from swarmbus.spec.json import Json
 
 UNREADABLE_ISSUES = Issue(

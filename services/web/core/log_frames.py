@@ -9,6 +9,7 @@ from urllib.parse import quote_plus
 from swarmbus.kit.messages.logs import LogLine
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.web.core.times import format_rfc3339
 
 _NUMBER = {LogStream.STDOUT: 1, LogStream.STDERR: 2}
@@ -45,7 +46,7 @@ def _encode_frame(stream: int, text: bytes) -> bytes:
 def get_log_details(task: TaskSpec) -> dict[str, str]:
     """Return the details that the log driver options ``labels=a,b`` and ``env=C`` add to each line."""
     options, container = task.log_driver.options, task.container
-    known = dict(line.partition("=")[::2] for line in container.env), container.labels
+    known = parse_assignments(container.env), container.labels
     return {
         name: values[name]
         for option, values in zip(("env", "labels"), known, strict=True)

@@ -14,11 +14,14 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NodeId, ServiceId, build_spec_version_id
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import LocalVolume, Node, Service, SpecVersion, Task
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX
-from swarmbus.kit.model.states import Availability, MountType, NodeState
-from swarmbus.kit.model.status.health_summary import format_count, should_task_run
+from swarmbus.kit.model.states import Availability, MountType
+from swarmbus.kit.model.status.health_summary import should_task_run
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.workloads.constraints import is_on_standby, parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -65,7 +68,7 @@ def _satisfies(node: Node, template: specs.TaskSpec) -> bool:
 
 
 def _can_accept(node: Node, template: specs.TaskSpec) -> bool:
-    is_active = node.status.state is NodeState.READY and node.spec.availability is Availability.ACTIVE
+    is_active = is_node_ready(node) and node.spec.availability is Availability.ACTIVE
     return is_active and template.driver in node.description.drivers and _satisfies(node, template)
 
 
@@ -130,7 +133,7 @@ def _count_required_tasks(spec: specs.ServiceSpec) -> int:
 
 
 def with_labels(node: Node, labels: Mapping[str, str]) -> Node:
-    return replace(node, spec=replace(node.spec, annotations=replace(node.spec.annotations, labels=dict(labels))))
+    return replace(node, spec=replace_labels(node.spec, dict(labels)))
 
 
 def describe_label_change(

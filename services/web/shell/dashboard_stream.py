@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 
 from swarmbus.client.client import Client, watcher
+from swarmbus.kit.model.liveness import is_leader_node
 from swarmbus.kit.model.status.health_summary import GOOD
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.runtime.clock import Clock
@@ -37,7 +38,7 @@ async def read_dashboard_state(
     tasks = await client.tasks.list_with_specs(stale=True, limit=TASKS_MAX)
     statuses = await client.services.statuses(stale=True) if services else ()
     data = await _fetch_storage_objects(client)
-    has_leader = any(node.manager_status is not None and node.manager_status.leader for node in nodes)
+    has_leader = any(is_leader_node(node) for node in nodes)
     issues = await _fetch_issues(client, has_leader=has_leader, with_logs=with_logs)
     objects = (nodes, services, statuses, tasks.tasks, tasks.specs)
     return build_dashboard_state(*objects, now=now, issues=issues, data=data, show_arguments=show_sensitive)

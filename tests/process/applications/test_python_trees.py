@@ -201,7 +201,7 @@ def test_architecture_without_python_build_is_reported(app: Path, monkeypatch: p
     nodes = {"riscv64": tuple(f"n{number}" for number in range(7)), NATIVE_ARCH: ("n9",)}
     with pytest.raises(FailedPrecondition) as caught:
         prepare(app, TargetArchitectures(nodes, ("web", "mail")))
-    assert f"{full_version()} cannot be installed for riscv64 (n0, n1, n2, n3, n4 and 2 more): uv" in str(caught.value)
+    assert f"{full_version()} cannot be installed for riscv64 (n0, n1, n2, n3, n4, and 2 more): uv" in str(caught.value)
     assert "exclude these nodes for web, mail" in caught.value.__notes__[1]
 
 

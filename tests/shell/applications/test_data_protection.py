@@ -24,7 +24,7 @@ from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import HeldVolume, LocalVolume
-from swarmbus.kit.model.security.users import KIND_SPEC, UserRole
+from swarmbus.kit.model.security.users import KIND_SPEC
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.workloads.persistent_paths import build_mount, list_persistent_paths
 from swarmbus.kit.model.workloads.written_files import WrittenFiles, read_move
@@ -216,7 +216,7 @@ def test_hints_repeat_only_approved_values(tmp_path: Path, monkeypatch: pytest.M
         "a volume", "", "swarmctl env set shop PERSISTENT_PATHS=planted,a", {"PERSISTENT_PATHS": "planted,a"}
     )
     monkeypatch.setattr(app_setup, "_plan", AsyncMock(return_value=(SetupPlan(items=(item,)), stack, 0)))
-    context = Mock(is_operator=AsyncMock(return_value=False), get_role=AsyncMock(return_value=UserRole.ADMIN))
+    context = Mock(is_operator=AsyncMock(return_value=False), is_admin=AsyncMock(return_value=True))
     context.clock.wall.return_value = 0
     offer, app = (
         app_setup.SetupOffer(),

@@ -22,7 +22,6 @@ from swarmbus.kit.bus.accepted_connections import AcceptedConnections
 from swarmbus.kit.bus.api import Address, Caller, Limits, LocalAddress
 from swarmbus.kit.bus.channel import Channel
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.ports import format_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.server_connection import ServerConnection, get_peer_limits
 from swarmbus.kit.errors import (
@@ -34,6 +33,7 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.messages.method import MANAGER
+from swarmbus.kit.model.text import format_address
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 if TYPE_CHECKING:

@@ -27,8 +27,8 @@ from swarmbus.dispatcher.core.scheduler.node_index.free_resources import (
 from swarmbus.dispatcher.core.scheduler.node_index.inverted_index import NodeAttributeIndex
 from swarmbus.dispatcher.core.scheduler.node_index.task_counts import ServiceTaskCounts
 from swarmbus.dispatcher.core.scheduler.node_index.volumes import ClusterVolumeIndex
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import NodeId, VolumeId
+from swarmbus.kit.model.liveness import is_task_active
 
 
 def check_health_machine(machine: HealthCheckStateMachine) -> None:

@@ -287,4 +287,4 @@ def test_doctor_lists_pinned_volumes_only_when_services_use_them() -> None:
     ]
     many = [entry(f"v{number}", f"s{number}") for number in range(12)]
     [found] = check_node_pinned_tasks(many, {})
-    assert "; s9 on n (v9) and 2 more" in found.what
+    assert "; s9 on n (v9); and 2 more" in found.what

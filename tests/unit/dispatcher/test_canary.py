@@ -10,12 +10,13 @@ from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_co
 from swarmbus.dispatcher.core.control.services import compute_service_status, update_service
 from swarmbus.dispatcher.core.orchestrator.rebalance import find_best_task_moves
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.control import build_spec_update
 from swarmbus.kit.messages.service_load import ResponseCounts
 from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Secret
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Global, Replicated, RestartPolicy, ServiceMode, UpdateConfig
 from swarmbus.kit.model.states import FailureAction, RestartCondition, TaskState, UpdateOrder, UpdateState

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Meta
 from swarmbus.kit.model.specs import ContainerSpec, Global, NodeSpec, Placement, RestartPolicy, TaskSpec, UpdateConfig
 from swarmbus.kit.model.states import (

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.drain_quorum import describe_quorum_losses
 from swarmbus.dispatcher.core.orchestrator.rebalance import find_best_task_moves
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_running, new_task
+from swarmbus.dispatcher.core.tasks.lifecycle import new_task
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import is_task_running
 from swarmbus.kit.model.objects import ManagerStatus, Task
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Placement, ServiceSpec, TaskSpec, UpdateConfig
 from swarmbus.kit.model.states import FailureAction, MountType, NodeState, Role, TaskState, UpdateOrder, UpdateState

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.orchestrator.drain_order import DRAIN_WAIT_S, PLACEMENT_WAIT_S
 from swarmbus.dispatcher.core.routing.connection_draining import MINIMUM_DRAIN_S, get_minimum_drain_s
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import (
     ContainerSpec,

@@ -19,11 +19,11 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
 )
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.dispatcher.core.control.volumes import create_volume
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import CreateServiceRequest, Filters
 from swarmbus.kit.model.ids import SecretId, ServiceId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.security.secret_fingerprints import is_content_rejected
 from swarmbus.kit.model.specs import (

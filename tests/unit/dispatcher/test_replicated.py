@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from swarmbus.dispatcher.core.orchestrator.replicated import CREATED_MAX, REMOVED_SLOTS_MAX
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.specs import Placement, RestartPolicy, TaskSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState
 from swarmbus.kit.state.packed_task_writes import decode_packed_tasks

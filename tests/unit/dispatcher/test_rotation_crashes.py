@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import Dependency, ReplicatedJob, RestartPolicy, UpdateConfig
 from swarmbus.kit.model.states import FailureAction, RestartCondition, TaskState, UpdateOrder, UpdateState

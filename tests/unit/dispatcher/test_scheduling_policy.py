@@ -11,10 +11,10 @@ import pytest
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduling_pass import ALL, PLACEMENT_BATCH_SIZE, TASKS_PER_TURN, WORK_MAX
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task, TaskStatus
 from swarmbus.kit.model.specs import (
     Annotations,

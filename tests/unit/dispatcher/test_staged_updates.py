@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.orchestrator.restart import STOP_WAIT_S
-from swarmbus.dispatcher.core.tasks.lifecycle import is_staged, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_staged
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,

@@ -9,9 +9,10 @@ from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.dispatcher.core.orchestrator.rolling_update import STARTED_SLOTS_MAX, build_rollback_writes
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE
-from swarmbus.dispatcher.core.tasks.lifecycle import is_staged, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_staged
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import UpdateServiceRequest
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import (
     Annotations,

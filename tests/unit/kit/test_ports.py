@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.kit.bus.ports import HostPort, NodePorts, derive_node_ports, format_address, parse_address
+from swarmbus.kit.bus.ports import HostPort, NodePorts, derive_node_ports, parse_address
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.text import format_address
 
 
 @pytest.mark.parametrize(

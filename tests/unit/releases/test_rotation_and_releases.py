@@ -6,11 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, rotate_secret_or_config
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.extensions import ExtensionSpec
 from swarmbus.kit.model.ids import ConfigId, SecretId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Extension
 from swarmbus.kit.model.specs import (
     Annotations,

@@ -61,6 +61,7 @@ from swarmbus.kit.model.networking.subnets import build_subnet_report
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.specs import Resources
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.typed_data.node_reports import HOST_SUBNETS
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.runtime.host.resolver import standalone_resolver_path
@@ -276,7 +277,7 @@ class DockerDriver:
         if info is None:
             return Fingerprint(healthy=False, reason=engine.problem) if engine.problem else None
         enforced = {"cpu": info.cpu_quota, "memory": info.memory_limit, "pids": info.pids_limit}
-        labels = dict(label.partition("=")[::2] for label in info.labels or ())
+        labels = parse_assignments(info.labels or ())
         plugins = tuple(f"{kind}/{name}" for kind, names in sorted(info.plugins.items()) for name in names or ())
         plugins += HOST_SUBNETS.encode(build_subnet_report(engine.subnets))
         return Fingerprint(

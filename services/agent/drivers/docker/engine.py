@@ -47,6 +47,7 @@ from swarmbus.kit.model.networking.engine_names import NODE_LABEL, STANDALONE_LA
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.security.stored_logins import decode_auth, encode_auth, get_image_registry, get_server_address
 from swarmbus.kit.model.syntax.image_names import DEFAULT_TAG, is_immutable_reference, split_image
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import ChangeNotifier
@@ -453,7 +454,7 @@ class DockerEngineClient:
         api, info = await self._get_api_version(), self.info
         if info is None:
             raise Temporary(f"the Docker engine at {self._socket} is still starting")
-        options = (dict(part.partition("=")[::2] for part in each.split(",")) for each in info.security or ())
+        options = (parse_assignments(each.split(",")) for each in info.security or ())
         return EngineFeatures(
             api=api,
             swap=info.swap_limit,

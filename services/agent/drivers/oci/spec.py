@@ -36,6 +36,7 @@ from swarmbus.agent.drivers.task_ports import ChosenPort, build_port_env_vars, p
 from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Ulimit
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
 from swarmbus.kit.runtime.files import read_text_or_empty
 
@@ -166,7 +167,7 @@ def _build_environment(bundle: TaskBundle, container: ContainerSpec, ports: tupl
     variables |= build_container_socket_env_vars(bundle)
     # Apply the variables from the task's spec last, so that they override the ones above.
     entries = (*container.env, *decode_secret_env_vars(bundle, port_numbers_by_name(ports)))
-    variables |= dict(entry.partition("=")[::2] for entry in entries)
+    variables |= parse_assignments(entries)
     return [f"{name}={value}" for name, value in variables.items()]
 
 

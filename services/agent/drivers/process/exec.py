@@ -29,6 +29,7 @@ from swarmbus.agent.taskd.processes import find_sandbox_main_pid, read_proc_stat
 from swarmbus.agent.taskd.records import TaskSpec, User
 from swarmbus.kit import portable
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 CHUNK_BYTES_MAX: Final = 64 << 10
@@ -203,7 +204,7 @@ def _spawn(
         "".join(f"{step} || exit {launch.LAUNCH_FAILED}; shift; " for step, _ in start.steps)
         + 'unset OLDPWD; exec "$@"'
     )
-    environment = start.env | dict(entry.partition("=")[::2] for entry in command.env)
+    environment = start.env | parse_assignments(command.env)
     if command.terminal:
         environment.setdefault("TERM", "xterm")
     actions: list[tuple[int, int, int] | tuple[int, int, str, int, int]] = [

@@ -46,6 +46,7 @@ from swarmbus.agent.taskd.launch import find_prlimit, find_setpriv
 from swarmbus.agent.taskd.records import LOG_BYTES_MAX, LOG_FILES_MAX, TaskSpec, User
 from swarmbus.kit.model.specs import ContainerSpec, FileTarget, Mount, Ulimit
 from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
 from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION, PROXY_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_problems, is_confined
@@ -279,7 +280,7 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
 
 def get_executable_search_path(container: ContainerSpec) -> str:
     """Return the directories in which the node looks for a task's program. An uploaded application can't add any."""
-    own = {} if container.image else dict(entry.partition("=")[::2] for entry in container.env)
+    own = {} if container.image else parse_assignments(container.env)
     return own.get("PATH") or os.environ.get("PATH") or DEFAULT_PATH
 
 
@@ -394,7 +395,7 @@ def _build_environment(
     variables["PATH"] = ":".join((*(f"{context.work_dir}/{each}" for each in context.app_path), variables["PATH"]))
     variables |= build_resource_env_vars(bundle.task.generic)
     # Apply the variables from the task's spec last, so that they override the ones above.
-    variables |= dict(entry.partition("=")[::2] for entry in container.env)
+    variables |= parse_assignments(container.env)
     return tuple(f"{name}={value}" for name, value in variables.items())
 
 

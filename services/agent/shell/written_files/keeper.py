@@ -46,6 +46,7 @@ from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.persistent_paths import (
     LINKED_VOLUME,
@@ -284,7 +285,7 @@ class FileKeeper:
                     await self._enforce_limits()
                 entry.is_retained = True
         except (OSError, SwarmError) as error:
-            return str(error) or type(error).__name__
+            return describe_exception(error)
         return ""
 
     async def _keep(self, entry: ManagedTask) -> None:

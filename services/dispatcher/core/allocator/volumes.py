@@ -24,9 +24,10 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     remove_from_index,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId
 from swarmbus.dispatcher.core.tasks.replacement import plan_task_eviction
 from swarmbus.kit.model.ids import NodeId, TaskId, VolumeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Node, Task, Volume
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.volumes import Publication, PublicationState, VolumeAvailability

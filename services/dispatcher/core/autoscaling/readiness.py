@@ -11,8 +11,9 @@ from msgspec import Struct
 
 from swarmbus.dispatcher.core.autoscaling.law import HEADROOM, STEP_MIN
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.dispatcher.core.tasks.lifecycle import is_in_future, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_in_future
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
 
@@ -70,5 +71,5 @@ def _get_running_time(task: Task, now: float) -> float:
     """Return for how many seconds a task has been running, or -1 if it isn't running."""
     if task.status.state is not TaskState.RUNNING:
         return -1.0
-    started_at = task.status.applied_at or task.status.timestamp
+    started_at = get_task_finish_time(task)
     return PROVEN_S if is_in_future(started_at, now) else max(0.0, now - started_at)

@@ -19,11 +19,11 @@ from swarmbus.dispatcher.core.autoscaling.measurements import (
     compute_report_timeout_s,
 )
 from swarmbus.dispatcher.core.base.pacing import get_heartbeat_period_s
-from swarmbus.dispatcher.core.planning.control_loop import PlannerView, is_node_up
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import is_node_ready, is_node_up, is_task_active
 from swarmbus.kit.model.objects import Node, Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
 
@@ -52,11 +52,7 @@ class ReportGapFinder:
 
     def update_node(self, node_id: NodeId, node: Node | None) -> None:
         """Record a node's state. A node that joined but never registered has no hostname, and serves nothing."""
-        if (
-            node is not None
-            and is_node_up(node)
-            and (node.description.hostname or node.status.state is NodeState.READY)
-        ):
+        if is_node_up(node) and (node.description.hostname or is_node_ready(node)):
             self._nodes[node_id] = node
         else:
             if (lost := self._nodes.pop(node_id, None)) is not None and self._tracker.loads:

@@ -20,6 +20,7 @@ from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, 
 from swarmbus.kit.model.ids import ExecId, NodeId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.text import truncate
 from swarmbus.kit.state.view import StoreView
 
 EXEC_SESSIONS_MAX = 1024
@@ -137,7 +138,7 @@ def describe_exec_action(act: Act) -> str:
         case messages.Measure():
             text = "measures"
     text = f"exec: {text}"
-    return text if len(text) <= CAUSE_LENGTH_MAX else text[: CAUSE_LENGTH_MAX - 1] + "…"
+    return truncate(text, CAUSE_LENGTH_MAX)
 
 
 def is_audited_action(act: Act) -> bool:

@@ -28,6 +28,7 @@ from swarmbus.kit.messages.logs import (
     format_request_source,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
+from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -88,7 +89,7 @@ class LogBroker:
         self._subscriptions[subscription_id] = subscription
         if request.options.requests:
             for each in view.nodes.values():
-                if each.status.state is not NodeState.DOWN:
+                if is_node_up(each):
                     self._add_gateway(subscription_id, each.id)
         else:
             for task in _selected_tasks(view, request):

@@ -23,13 +23,7 @@ from swarmbus.dispatcher.core.canary.analysis import RESPONSES_MIN, CanaryAnalys
 from swarmbus.dispatcher.core.canary.observation import CanaryCheck, CanaryObservation, CheckOutcome, CheckResult
 from swarmbus.dispatcher.core.canary.slots import CanarySlotPlanner
 from swarmbus.dispatcher.core.orchestrator import rolling_update
-from swarmbus.dispatcher.core.planning.control_loop import (
-    AtomicWriteStep,
-    Key,
-    PlannerView,
-    ReconcilePlan,
-    is_node_up,
-)
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.held_tasks import list_changed_holds
 from swarmbus.dispatcher.core.tasks.lifecycle import (
@@ -39,6 +33,7 @@ from swarmbus.dispatcher.core.versions import canary_transitions as transitions
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.scaling_specs import CanaryStatus, CanaryStep

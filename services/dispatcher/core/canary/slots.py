@@ -22,13 +22,13 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     CANARY_ENDED_REASON,
     NewId,
     exited_on_its_own,
-    is_task_active,
     may_restart,
     new_task,
     with_desired_state,
 )
 from swarmbus.dispatcher.core.tasks.replacement import plan_task_replacement
 from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Object, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import format_platform, is_platform_compatible
 from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.objects import Cluster, Node, Service
+from swarmbus.kit.model.spec_edits import replace_labels, replace_task
 from swarmbus.kit.model.specs import Placement, PortConfig, Replicated, ServiceSpec, TaskSpec
 from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, suggest, swarmctl
@@ -71,7 +72,7 @@ def adapt_spec(
 
 def mark_recovered(cluster: Cluster) -> Cluster:
     labels = {**cluster.spec.annotations.labels, _RECOVERED_LABEL: "true"}
-    return replace(cluster, spec=replace(cluster.spec, annotations=replace(cluster.spec.annotations, labels=labels)))
+    return replace(cluster, spec=replace_labels(cluster.spec, labels))
 
 
 def is_recovered(cluster: Cluster) -> bool:
@@ -91,7 +92,7 @@ def change_specs(service: Service, change: Callable[[ServiceSpec], ServiceSpec])
 
 
 def with_placement(spec: ServiceSpec, placement: Placement) -> ServiceSpec:
-    return replace(spec, task=replace(spec.task, placement=placement))
+    return replace_task(spec, placement=placement)
 
 
 def has_driver(node: Node, driver: str) -> bool:

@@ -47,8 +47,6 @@ from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     get_job_iteration,
-    is_global,
-    is_task_active,
     may_have_started,
     was_stopped_by_node,
 )
@@ -58,6 +56,7 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.backup import GROUP_BYTES_MAX, ITEM_BYTES_MAX, ITEM_OBJECTS_MAX, StoredObject
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import (
     Cluster,
     Config,
@@ -76,7 +75,8 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.restored_services import belongs_to_command, restores_previous_spec
 from swarmbus.kit.model.security.sign_ins import is_sign_ins_resource
 from swarmbus.kit.model.security.users import is_user_resource
-from swarmbus.kit.model.specs import NodeSpec, Replicated, ReplicatedJob
+from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.specs import NodeSpec, Replicated, ReplicatedJob, is_global
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.storage.local_volumes import UNKNOWN_NODE, get_volume_key
 from swarmbus.kit.model.validation.validate import find_service_errors
@@ -343,9 +343,7 @@ class _PartRestore:
             len(same) == 1
             and (labels := {**annotations.labels, **same[0].spec.annotations.labels}) != same[0].spec.annotations.labels
         ):
-            yield replace(
-                same[0], spec=replace(same[0].spec, annotations=replace(same[0].spec.annotations, labels=labels))
-            )
+            yield replace(same[0], spec=replace_labels(same[0].spec, labels))
 
 
 def list_volume_slots(service: Service) -> range:

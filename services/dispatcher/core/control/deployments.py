@@ -39,7 +39,7 @@ from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NetworkId, ServiceId
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.port_protections import build_removal_error, list_enforced_ports, list_protections_lost_in_move
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
@@ -132,7 +132,7 @@ class _Trial:
         state, old = self.state, self.state.find_service_by_name(planned.name)
         # Treat a service that belongs to another stack as missing, so that a deployment never changes it. The attempt
         # to create the service then fails, because the name is taken.
-        if old is None or old.spec.annotations.labels.get(STACK_LABEL, "") != stack:
+        if old is None or get_stack_name(old) != stack:
             if planned.spec is not None:
                 dropped = (ALL_PROTECTIONS,) if drops_protections else ()
                 create = CreateServiceRequest(spec=planned.spec, dropped_protections=dropped)

@@ -12,10 +12,8 @@ from collections.abc import Iterator
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list
 from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node, is_volume_unpinned
 from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    is_task_running,
-)
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
+from swarmbus.kit.model.liveness import is_node_ready, is_task_running
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState
@@ -68,7 +66,7 @@ def _describe_service_quorum_loss(view: StoreView, service: Service, node: Node)
 
 def _will_task_keep_running(view: StoreView, task: Task) -> bool:
     node = None if task.node_id is None else view.nodes.get(task.node_id)
-    return node is not None and node.status.state is NodeState.READY and can_node_keep_tasks(node)
+    return is_node_ready(node) and can_node_keep_tasks(node)
 
 
 def _format_pinned_node_suffix(view: StoreView, service: Service, slot: int) -> str:

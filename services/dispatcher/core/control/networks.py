@@ -20,6 +20,7 @@ from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.kit.model.networking.network_rules import OVERLAY, WITHOUT_ENGINE
 from swarmbus.kit.model.networking.subnets import contains_address, find_overlapping_subnets
 from swarmbus.kit.model.objects import Network
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import IpamConfig, NetworkSpec, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
@@ -94,7 +95,7 @@ def with_network_ids(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
             return target
 
     networks = tuple(replace(each, target=resolve_network_id(each.target)) for each in spec.task.networks)
-    return replace(spec, task=replace(spec.task, networks=networks))
+    return replace_task(spec, networks=networks)
 
 
 def validate_network_attachments(view: StoreView, spec: ServiceSpec) -> Iterable[Problem]:

@@ -19,10 +19,11 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.messages.control import DepartRequest, RemoveNodeRequest, UpdateNodeRequest
 from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.sites import NO_SITE, SITE_LABEL
 from swarmbus.kit.model.objects import ManagerStatus, Node, get_stack_name
 from swarmbus.kit.model.specs import NodeSpec
-from swarmbus.kit.model.states import Availability, NodeState, Reachability, Role, TaskState
+from swarmbus.kit.model.states import Availability, Reachability, Role, TaskState
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
 from swarmbus.kit.model.validation.validate import validate_node_spec
 from swarmbus.kit.model.workloads.constraints import has_returned, is_on_standby
@@ -206,14 +207,14 @@ def remove_node(
     more = "".join(f"; it {loss}" for loss in losses)
     member = find_raft_member(raft, node.id)
     if member is not None:
-        is_gone = member.reachability is Reachability.UNREACHABLE and node.status.state is not NodeState.READY
+        is_gone = member.reachability is Reachability.UNREACHABLE and not is_node_ready(node)
         if not is_gone:
             raise FailedPrecondition(f"node {name} is a reachable manager: demote it first")
         if not request.force:
             hint = f"demote it first, or use --force if it is permanently lost{more}"
             raise FailedPrecondition(f"node {name} is a manager: {hint}")
         check_demotion(node, raft, _count_managers(view))
-    if node.status.state is NodeState.READY and not request.force:
+    if is_node_ready(node) and not request.force:
         raise FailedPrecondition(f"node {name} is ready: stop it first, or use --force{more}")
     if losses:
         raise FailedPrecondition(

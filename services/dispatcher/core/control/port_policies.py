@@ -7,8 +7,8 @@ from itertools import product
 
 from swarmbus.dispatcher.core.control.placeholders import PLACEHOLDER_DATA
 from swarmbus.dispatcher.core.routing.route_policies import find_current_version, find_version_port, find_version_spec
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.port_coverage import find_uncovered_ports
 from swarmbus.kit.model.networking.port_policies import (

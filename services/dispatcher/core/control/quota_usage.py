@@ -10,10 +10,10 @@ from typing import Final
 
 from msgspec.structs import asdict
 
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import (
     Config,

@@ -35,7 +35,6 @@ from swarmbus.dispatcher.core.control.quota_usage import (
     limits_tasks,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.tasks.lifecycle import is_job
 from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.dispatcher.core.versions.specs import needs_task_update
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, reject
@@ -52,7 +51,7 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.quotas import RESOURCES, Quota, QuotaStatus, QuotaUsage, format_amount
 from swarmbus.kit.model.security.users import User
-from swarmbus.kit.model.specs import Global, GlobalJob, ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, is_global, is_job
 from swarmbus.kit.model.stacks import STACK_LABEL, is_stack_pattern, matches_any_stack
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.validation.cluster_size_limits import trim_to_size_limit
@@ -244,7 +243,7 @@ def _check_plan_size(services: Sequence[PlannedService]) -> None:
         if count > 1:
             raise InvalidArgument.at("services", "must list each service once", name)
     specs = (each.spec for each in services if each.spec is not None)
-    constraints = {spec.task.placement.constraints for spec in specs if isinstance(spec.mode, Global | GlobalJob)}
+    constraints = {spec.task.placement.constraints for spec in specs if is_global(spec)}
     if (total := sum(map(len, constraints))) > PLANNED_CONSTRAINTS_MAX:
         reason = f"must have at most {PLANNED_CONSTRAINTS_MAX} constraints on global services in a stack with a quota"
         raise InvalidArgument.at("services", reason, str(total), hint)

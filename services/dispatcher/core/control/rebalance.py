@@ -15,9 +15,10 @@ from swarmbus.dispatcher.core.orchestrator.rebalance import (
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_task_active, new_task
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, new_task
 from swarmbus.kit.errors import InvalidArgument, Problem, reject
 from swarmbus.kit.messages.rebalance import PARALLELISM_MAX, Move, RebalanceReply, RebalanceRequest
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.transaction import create

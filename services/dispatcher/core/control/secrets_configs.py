@@ -21,7 +21,6 @@ from swarmbus.dispatcher.core.base.results import (
 from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_stack_history
 from swarmbus.dispatcher.core.control.filters import matches_filters
 from swarmbus.dispatcher.core.control.port_policies import check_rotated_policy_data
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.dispatcher.core.versions.canary_transitions import stop_abandoned_canary_tasks
 from swarmbus.dispatcher.core.versions.secret_rotation import (
     CONFIGS,
@@ -38,12 +37,14 @@ from swarmbus.kit.errors import Dependents, Details, FailedPrecondition, Invalid
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import SecretId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Config, Secret, Service, Task, UpdateStatus
 from swarmbus.kit.model.retained_objects import check_label_change
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.secret_fingerprints import without_rejected_fingerprint
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
@@ -110,7 +111,7 @@ def update_secret_or_config(
     payload = find_secret_or_config(view, kind, object_id)
     check_version(kind.noun, payload, version)
     labels = spec.annotations.labels
-    comparable = replace(spec, annotations=replace(spec.annotations, labels=payload.spec.annotations.labels))
+    comparable = replace_labels(spec, payload.spec.annotations.labels)
     if not comparable.data:
         comparable = replace(comparable, data=payload.spec.data)
     if comparable != payload.spec:

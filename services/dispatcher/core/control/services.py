@@ -29,7 +29,7 @@ from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
 from swarmbus.dispatcher.core.tasks.dependencies import find_dependency_cycle
-from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration, is_job, is_task_running
+from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration
 from swarmbus.dispatcher.core.versions.canary_transitions import (
     IN_PROGRESS,
     apply_canary_rules,
@@ -64,6 +64,7 @@ from swarmbus.kit.messages.control import (
 )
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_running
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
@@ -78,8 +79,8 @@ from swarmbus.kit.model.retained_objects import build_retained_error, check_labe
 from swarmbus.kit.model.rollback_data import RESTORE_FLAG, describe_data_change
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.stored_logins import LOGIN_PURPOSE, is_login_secret_name
-from swarmbus.kit.model.specs import EndpointSpec, GlobalJob, Replicated, ReplicatedJob, SecretSpec, ServiceSpec
-from swarmbus.kit.model.states import NodeState, Protocol, TaskState, UpdateState
+from swarmbus.kit.model.specs import EndpointSpec, GlobalJob, Replicated, ReplicatedJob, SecretSpec, ServiceSpec, is_job
+from swarmbus.kit.model.states import Protocol, TaskState, UpdateState
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.spec_size_limits import build_spec_too_large_problem, estimate_endpoint_bytes
 from swarmbus.kit.model.validation.template_limits import MountedPayload, mounted_payload_problems
@@ -189,7 +190,7 @@ def compute_service_status(state: StoreState, service: Service) -> ServiceStatus
         live = [task.node_id for task in running if task.spec_version not in versions]
         canaries = len(running) - len(live)
     nodes = (None if node is None else state.nodes.get(node) for node in live)
-    unknown = sum(task_node is None or task_node.status.state is not NodeState.READY for task_node in nodes)
+    unknown = sum(not is_node_ready(task_node) for task_node in nodes)
     completed = 0
     match service.spec.mode:
         case Replicated():
@@ -207,9 +208,7 @@ def compute_service_status(state: StoreState, service: Service) -> ServiceStatus
                 completed = min(total, len({task.slot for task in ended}))
         case GlobalJob():
             completed_nodes = {node for task, node in current if task.status.state is TaskState.COMPLETE}
-            desired = len(
-                completed_nodes | {node for task, node in current if task.desired_state <= TaskState.COMPLETE}
-            )
+            desired = len(completed_nodes | {node for task, node in current if is_task_active(task)})
             completed = len(completed_nodes)
         case _:
             desired = sum(task.desired_state is TaskState.RUNNING for task, _ in current)

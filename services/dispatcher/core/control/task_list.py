@@ -12,9 +12,9 @@ from itertools import chain, product
 
 from swarmbus.dispatcher.core.control.filters import matches_any, matches_id_prefix, matches_labels
 from swarmbus.dispatcher.core.planning.time_slicing import iter_batches
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_running
 from swarmbus.kit.messages.control import Filters, ListRequest, TaskCount, TaskCounts, TaskList
 from swarmbus.kit.model.ids import ServiceId, SpecVersionId, build_spec_version_id
+from swarmbus.kit.model.liveness import is_task_running
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.state import StoreState

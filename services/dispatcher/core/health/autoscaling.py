@@ -18,17 +18,18 @@ from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.remedies import format_logs_command
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import WAKE_TIMEOUT_S, get_wake_timeout_s
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.health_summary import BAD, WARN, format_count
+from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, get_remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.scaling_syntax import format_replica_range, format_target_value
 from swarmbus.kit.model.syntax.time_format import format_age, format_time_ago
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.workloads.scaling import CPU, get_desired_replicas, with_replica_range
 from swarmbus.kit.state.transaction_checks import is_being_updated
 

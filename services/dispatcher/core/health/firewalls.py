@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.firewall.blocked_ports import BlockedPort, depends_on_task_nodes, list_assigned_ports
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.status.health_summary import WARN

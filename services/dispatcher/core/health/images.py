@@ -12,8 +12,9 @@ from swarmbus.dispatcher.core.health.context import IssueContext, build_service_
 from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Service, get_stack_name
-from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.image_names import find_image_stack, format_image
@@ -44,7 +45,7 @@ def find_image_issues(context: IssueContext, service: Service) -> Iterator[Issue
         text, remedy = f"no available node has {about}, so new tasks can fail", _suggest_upload(context, service)
         if found.unavailable and (node := view.nodes.get(min(found.unavailable))):
             name = format_node_reference(view, node.id)
-            if node.status.state is not NodeState.READY:
+            if not is_node_ready(node):
                 first = suggest("start it again")
             elif node.spec.availability is Availability.DRAIN:
                 first = suggest("run ", swarmctl("node update --availability active", name))

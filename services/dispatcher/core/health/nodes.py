@@ -28,16 +28,17 @@ from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protect
 from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import has_host_rejoined
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task
 from swarmbus.kit.messages.diagnosis import DIRECTORY_UNREACHABLE
 from swarmbus.kit.messages.host_usage import DiskUsage
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready, is_task_active
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import TaskSpec
-from swarmbus.kit.model.states import Availability, NodeState, Reachability
+from swarmbus.kit.model.states import Availability, Reachability
 from swarmbus.kit.model.status.disk_space import are_inodes_low, is_disk_low
 from swarmbus.kit.model.status.health_summary import BAD, WARN, is_cert_renewal_overdue
 from swarmbus.kit.model.status.issues import get_issue_rank
@@ -130,7 +131,7 @@ def _find_forwarding_issues(context: IssueContext, node: Node) -> Iterator[Issue
 def find_condition_issue(context: IssueContext, node_ids: Iterable[NodeId | None], task_spec: TaskSpec) -> Issue | None:
     """Return the issue of a condition that keeps one of these nodes from running a task."""
     nodes = (node for node_id in node_ids if node_id and (node := context.state.nodes.get(node_id)))
-    for node in (each for each in nodes if each.status.state is NodeState.READY):
+    for node in (each for each in nodes if is_node_ready(each)):
         condition = find_blocking_condition(node, task_spec)
         if condition is NodeCondition.ENGINE_DOWN:
             return _build_engine_issue(node)
@@ -255,7 +256,7 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
     elif node.backed_up_at is not None:
         remedy = _suggest_former_node_fix(view, node)
         yield Issue(about=name, state=state, waits_for="its host to join the restored cluster", **remedy.fields)
-    elif node.status.state is not NodeState.READY:
+    elif not is_node_ready(node):
         message = f" ({node.status.message})" if node.status.message else ""
         yield Issue(
             about=name,

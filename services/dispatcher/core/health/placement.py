@@ -40,8 +40,9 @@ from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.scheduler.site_avoidance import AVOIDS_SITES, list_avoided_nodes
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.issues import NearestMiss, PlacementFailure
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.status.remedy import Remedy, host_command, join_remedies, suggest, swarmctl
@@ -175,19 +176,19 @@ def _apply_other_filters(fleet: NodeIndex, group: SchedulingGroup, skipped: Cont
 def _find_node_to_restore(nodes: Iterable[Node | None]) -> Node | None:
     """Return one of these nodes that is down, paused, or drained, preferring one that is running."""
     absent = (node for node in nodes if node and not node.status.archived and describe_node_outage(node))
-    return min(absent, key=lambda node: node.status.state is not NodeState.READY, default=None)
+    return min(absent, key=lambda node: not is_node_ready(node), default=None)
 
 
 def describe_node_outage(node: Node) -> str:
     """Return the reason that a node accepts no tasks, such as "down and drained", or an empty string."""
-    state = "" if node.status.state is NodeState.READY else format_node_state(node).lower()
+    state = "" if is_node_ready(node) else format_node_state(node).lower()
     availability = {Availability.PAUSE: "paused", Availability.DRAIN: "drained"}.get(node.spec.availability)
     return " and ".join(filter(None, (state, availability)))
 
 
 def _suggest_node_return(view: PlannerView, node: Node) -> Remedy:
     name = format_node_reference(view, node.id)
-    steps = [] if node.status.state is NodeState.READY else [suggest(f"start {name} again")]
+    steps = [] if is_node_ready(node) else [suggest(f"start {name} again")]
     if node.spec.availability is not Availability.ACTIVE:
         steps.append(suggest("run ", swarmctl("node activate", name)))
     return suggest(join_remedies(", then ", steps), ", or add another suitable node")

@@ -27,13 +27,13 @@ from swarmbus.dispatcher.core.routing.route_policies import find_login_route_key
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX
 from swarmbus.kit.model.networking.ingress import effective_port, get_effective_ports
 from swarmbus.kit.model.networking.port_coverage import UNPUBLISHED_LABEL, format_port_numbers
 from swarmbus.kit.model.networking.port_policies import HTPASSWD_HINT, parse_forward_auth
 from swarmbus.kit.model.objects import Node, Service, get_stack_name
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import as_final
 from swarmbus.kit.model.status.remedy import Remedy, get_remedy, host_command, suggest, swarmctl
@@ -236,7 +236,7 @@ def _find_gateway_issues(context: IssueContext, service: Service, *, is_failing_
 def _list_serving_nodes(context: IssueContext, service: Service, port_key: str) -> set[NodeId]:
     ports = (each for each in get_effective_ports(service.spec) if f"{each.published_port}/{each.protocol}" == port_key)
     constraints = parse_constraints(next((port.ingress.nodes for port in ports), ()))
-    ready = (node for node in context.state.nodes.values() if node.status.state is NodeState.READY)
+    ready = (node for node in context.state.nodes.values() if is_node_ready(node))
     return {node.id for node in ready if satisfies_all_constraints(node, constraints)}
 
 

@@ -12,8 +12,9 @@ from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format
 from swarmbus.dispatcher.core.health.context import IssueContext, get_node_issue_key
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.store import Member
+from swarmbus.kit.model.liveness import is_node_ready, is_node_up
 from swarmbus.kit.model.networking.sites import get_site
-from swarmbus.kit.model.states import NodeState, Reachability, Role
+from swarmbus.kit.model.states import Reachability, Role
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
@@ -58,7 +59,7 @@ def find_former_manager_issues(context: IssueContext) -> Iterator[Issue]:
     """Yield the managers that a forced new cluster dropped. A node that is down already has an issue."""
     for node_id in () if context.raft is None else context.raft.former_managers:
         node = context.state.nodes.get(node_id)
-        if node is None or node.spec.desired_role is not Role.MANAGER or node.status.state is not NodeState.READY:
+        if node is None or node.spec.desired_role is not Role.MANAGER or not is_node_ready(node):
             continue
         name, reference = node.name or node.id, format_node_reference(context.view, node.id)
         remedy = suggest(
@@ -83,7 +84,7 @@ def is_expected_to_vote(context: IssueContext, member: Member) -> bool:
     if node is not None and expected_by(node):
         return True
     if member.reachability is Reachability.UNKNOWN:
-        return node is not None and node.status.state is not NodeState.DOWN
+        return is_node_up(node)
     return member.reachability is Reachability.REACHABLE and not member.is_older
 
 
@@ -91,7 +92,7 @@ def suggest_new_manager(context: IssueContext) -> Remedy:
     workers = (
         node.id
         for node in context.state.nodes.values()
-        if node.status.state is NodeState.READY and node.spec.desired_role is Role.WORKER and node.role is Role.WORKER
+        if is_node_ready(node) and node.spec.desired_role is Role.WORKER and node.role is Role.WORKER
         if not get_site(node)
     )
     if worker := min(workers, default=None):

@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format_node_reference
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.firewall.blocked_ports import BlockedPort
 from swarmbus.kit.model.firewall.report import find_firewall_block
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready, is_task_active
 from swarmbus.kit.model.networking.sites import find_relay, get_site, supports_sites
 from swarmbus.kit.model.objects import Node, Service
-from swarmbus.kit.model.states import NodeState, Protocol, Role
+from swarmbus.kit.model.states import Protocol, Role
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_name
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, get_remedy, host_command, suggest, swarmctl
@@ -62,7 +62,7 @@ def _index_faults(context: IssueContext) -> Mapping[str, Mapping[str, Issue]]:
 
 def _find_faults(context: IssueContext) -> Iterator[_Fault]:
     nodes = sorted(context.state.nodes.values(), key=lambda each: each.id)
-    ready = [each for each in nodes if each.status.state is NodeState.READY and not expected_by(each)]
+    ready = [each for each in nodes if is_node_ready(each) and not expected_by(each)]
     workers = [each for each in ready if get_site(each) and supports_sites(each)]
     behind = f"{format_name_list(map(format_node_name, workers))} behind NAT"
     has_relay = any(each.role is Role.MANAGER and supports_sites(each) for each in nodes)

@@ -55,12 +55,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     get_job_iteration,
     get_restart_policy,
-    get_task_finish_time,
-    is_global,
-    is_job,
     is_stopped_for_sleep,
-    is_task_active,
-    is_task_running,
     may_restart,
     restart_delay,
 )
@@ -68,8 +63,9 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.task_reports import OUT_OF_MEMORY_S
 from swarmbus.kit.messages.volumes import VolumeProblem
+from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active, is_task_running
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.specs import ReplicatedJob
+from swarmbus.kit.model.specs import ReplicatedJob, is_global, is_job
 from swarmbus.kit.model.states import RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import (
     BAD,
@@ -77,7 +73,6 @@ from swarmbus.kit.model.status.health_summary import (
     compute_task_health,
     describe_exit_cause,
     describe_failure_streak,
-    format_count,
     get_slot_key,
     get_task_failure_reason,
     has_regained_directory,
@@ -88,6 +83,7 @@ from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy, suggest
 from swarmbus.kit.model.status.status_reasons import get_status_reason
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, has_exited_as_planned
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 
@@ -324,7 +320,7 @@ def _find_crash_loop(context: IssueContext, service: Service) -> Issue | None:
             continue
         if has_regained_directory(task, causes):
             continue
-        ran_s = context.now - (task.status.applied_at or task.status.timestamp)
+        ran_s = context.now - get_task_finish_time(task)
         is_recent = ran_s / 2 <= before[0].status.ran_s < RECOVERED_S or _is_in_slow_crash_loop(context, task)
         if is_recent and ran_s <= get_restart_policy(context.view, task).delay_max_s:
             return replace(

@@ -16,10 +16,12 @@ from swarmbus.dispatcher.core.health.remedies import (
     format_rollback_command,
 )
 from swarmbus.dispatcher.core.metrics.traffic import WINDOW_MIN_S, ServerErrors
-from swarmbus.dispatcher.core.tasks.lifecycle import RECOVERED_S, get_task_finish_time, is_job, is_task_running
+from swarmbus.dispatcher.core.tasks.lifecycle import RECOVERED_S
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.liveness import get_task_finish_time, is_task_running
 from swarmbus.kit.model.objects import Config, Secret, Service, Task, get_stack_name
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import has_recently_restarted, should_task_run
 from swarmbus.kit.model.status.node_conditions import is_engine_down

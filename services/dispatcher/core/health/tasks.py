@@ -29,9 +29,16 @@ from swarmbus.dispatcher.core.tasks import lifecycle as tasks
 from swarmbus.dispatcher.core.tasks.dependencies import describe_unmet_dependencies, list_unmet_dependencies
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_slot_eligible
 from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit
+from swarmbus.kit.model.liveness import (
+    get_task_finish_time,
+    is_node_ready,
+    is_task_active,
+    is_task_on_node,
+    is_task_running,
+)
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.model.specs import Dependency
-from swarmbus.kit.model.states import DependencyCondition, NodeState, RestartCondition, TaskState
+from swarmbus.kit.model.specs import Dependency, is_job
+from swarmbus.kit.model.states import DependencyCondition, RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.issues import Issue, as_final
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER, is_engine_down
@@ -80,7 +87,7 @@ def diagnose_task(view: PlannerView, task: Task, placements: PlacementAnalyzer, 
         )
     if state.terminal:
         return _diagnose_terminated_task(view, service, task, now)
-    if not tasks.is_task_active(task):
+    if not is_task_active(task):
         return _diagnose_stopping_task(view, task)
     held = diagnose_volume_wait(view, service, task)
     if held is None and state is TaskState.PENDING and task.node_id is not None:
@@ -174,9 +181,9 @@ _RESTART_NODE_REMEDY: Final = "restart the node; remove it only if the node and 
 
 
 def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now: float) -> Issue | None:
-    state, since = task.status.state, task.status.applied_at or task.status.timestamp
+    state, since = task.status.state, get_task_finish_time(task)
     node = None if task.node_id is None else view.nodes.get(task.node_id)
-    if node is None or node.status.state is not NodeState.READY:
+    if not is_node_ready(node):
         message = _describe_node_wait(node, task)
         if (until := job_reschedule_time(view, task, now)) > now:
             message += f"; a replacement starts from scratch in {until - now:.0f} s"
@@ -245,7 +252,7 @@ def _why_start_delayed(view: PlannerView, service: Service, task: Task, now: flo
     """Explain why a replacement task can't start yet."""
     slot = view.get_slot_tasks(task.service_id, get_slot_key(task))
     before = [other for other in slot if other.id != task.id and not tasks.is_staged(other)]
-    stopping = [other for other in before if TaskState.ASSIGNED <= other.status.state <= TaskState.RUNNING]
+    stopping = [other for other in before if is_task_on_node(other)]
     since = task.meta.created_at
     if stopping:
         return _build_task_finding(view, task, f"task {stopping[-1].id} in the same slot to stop", since=since)
@@ -259,7 +266,7 @@ def _why_start_delayed(view: PlannerView, service: Service, task: Task, now: flo
                 view, task, f"{left}: the previous task exited while node {node.name} was down", since=since
             )
         remedy = suggest_exit_fix(service, last)
-        if get_completion(service.spec, before) is Completion.PERIODIC and not tasks.is_job(service.spec):
+        if get_completion(service.spec, before) is Completion.PERIODIC and not is_job(service.spec):
             remedy = suggest(remedy, "; to run it before its next run is due, run ", format_restart_command(service))
         message = ", ".join(filter(None, (f"{left}: the task failed{times}", describe_exit(last))))
         return _build_task_finding(view, task, message, since=since, remedy=remedy, failed=last)
@@ -279,7 +286,7 @@ def _why_start_delayed(view: PlannerView, service: Service, task: Task, now: flo
 def _node_down_at_exit(view: PlannerView, task: Task) -> Node | None:
     """Return the task's node if it was down when the task exited, as in a power outage. The task is not at fault."""
     node = None if task.node_id is None else view.nodes.get(task.node_id)
-    if node is None or node.status.state is not NodeState.READY:
+    if not is_node_ready(node):
         return None
     known_for_s = task.status.applied_at - node.status.since
     return node if 0 <= known_for_s <= min(RECONNECT_REPORT_S, task.status.ran_s) else None
@@ -293,7 +300,7 @@ def _diagnose_stopping_task(view: PlannerView, task: Task) -> Issue | None:
         return _build_task_finding(
             view, task, "the task reaper to remove the task, which is no longer needed", since=since
         )
-    if node is None or node.status.state is not NodeState.READY:
+    if not is_node_ready(node):
         hours = ORPHAN_AFTER_S / 3600
         message = f"{_describe_node_wait(node, task)}, or for a timeout of {hours:g} hours; until then, the task may still be running"
         return _build_task_finding(
@@ -309,27 +316,27 @@ def _diagnose_stopping_task(view: PlannerView, task: Task) -> Issue | None:
 
 def is_finished_work(view: PlannerView, service: Service, task: Task, now: float) -> bool:
     """Return whether a task of a service that isn't a job exited as planned, and no client or workload lacks it."""
-    is_planned = not tasks.is_job(service.spec) and has_exited_as_planned(service, task)
+    is_planned = not is_job(service.spec) and has_exited_as_planned(service, task)
     return is_planned and not service.spec.endpoint.ports and not is_outlived(view, task, now)
 
 
 def is_outlived(view: PlannerView, task: Task, now: float) -> bool:
     """Return whether other replicas keep running long after a task's exit, as workers do but one-time work doesn't."""
-    exited_at = tasks.get_task_finish_time(task)
+    exited_at = get_task_finish_time(task)
     is_like_worker = bool(task.slot) and tasks.get_restart_policy(view, task).condition is RestartCondition.ON_FAILURE
     is_overdue = now - exited_at > (WORKER_OUTLIVED_S if is_like_worker else OUTLIVED_S)
     others = view.tasks_of_service(task.service_id).values() if is_overdue else ()
-    return any(tasks.is_task_running(each) and each.meta.created_at <= exited_at for each in others)
+    return any(is_task_running(each) and each.meta.created_at <= exited_at for each in others)
 
 
 def _diagnose_terminated_task(view: PlannerView, service: Service, task: Task, now: float) -> Issue | None:
     siblings = view.get_slot_tasks(task.service_id, get_slot_key(task))
     others = (other for other in siblings if other.id != task.id and other.job_iteration >= task.job_iteration)
-    successors = [other for other in others if tasks.is_task_active(other)]
+    successors = [other for other in others if is_task_active(other)]
     is_job_done = task.status.state is TaskState.COMPLETE and task.desired_state is TaskState.COMPLETE
     if is_job_done or (not successors and is_finished_work(view, service, task, now)):
         return None
-    since = task.status.applied_at or task.status.timestamp
+    since = get_task_finish_time(task)
     ended = ", ".join(filter(None, ("the task stopped", describe_exit(task))))
     if (
         task.reason == tasks.IDLE_REASON

@@ -28,12 +28,10 @@ from swarmbus.dispatcher.core.local_volumes.problems import VolumeWaitReason
 from swarmbus.dispatcher.core.orchestrator.lease_order import describe_update_wait
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    is_task_active,
-)
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.ids import SecretId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REJECTED_FINGERPRINT_LABEL
 from swarmbus.kit.model.states import TaskState, UpdateState

@@ -44,12 +44,11 @@ from swarmbus.dispatcher.core.leases.stored import (
     read_removed_lease,
     without_holder,
 )
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted
 from swarmbus.kit.messages.leases import TaskLeaseReply
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active, is_task_on_node
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.token_bucket import TokenBucket
 from swarmbus.kit.model.workloads.leases import (
     LISTED_TASKS_MAX,
@@ -334,7 +333,7 @@ class LeaseKeeper:
         }
         found: list[LeaseTask] = []
         for task in view.tasks_of_service(service.id).values():
-            if task.spec_version in durations and TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING:
+            if task.spec_version in durations and is_task_on_node(task):
                 note, since = notes.get(task.id), self._time_s - durations[task.spec_version]
                 text = note.text if note is not None and note.last_request_at >= since else None
                 found.append(

@@ -19,13 +19,12 @@ from swarmbus.dispatcher.core.planning.control_loop import SlotKey, can_node_kee
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     CANARY_ENDED_REASON,
     get_job_iteration,
-    is_global,
     is_stopped_for_sleep,
-    is_task_active,
     may_have_started,
 )
 from swarmbus.kit.model.data_mounts import DataMount, get_node_template_fields, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_up, is_task_active
 from swarmbus.kit.model.objects import (
     Cluster,
     LocalVolume,
@@ -38,7 +37,15 @@ from swarmbus.kit.model.objects import (
     SpecVersion,
     Task,
 )
-from swarmbus.kit.model.specs import Replicated, ReplicatedJob, Resources, ServiceSpec, TaskSpec, UpdateConfig
+from swarmbus.kit.model.specs import (
+    Replicated,
+    ReplicatedJob,
+    Resources,
+    ServiceSpec,
+    TaskSpec,
+    UpdateConfig,
+    is_global,
+)
 from swarmbus.kit.model.states import Availability, MountType, NodeState, PublishMode, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
     SLOT_SUFFIX,
@@ -173,7 +180,7 @@ def find_slot_pinned_volumes(
     """
     copied = template.task.copies
     if copied is not None:
-        volume = None if copied.is_new else view.find_pinned_volume(VolumeKey(engine=copied.engine, name=copied.name))
+        volume = None if copied.is_new else view.find_pinned_volume(get_volume_key(copied))
         return [] if volume is None else [volume]
     if not template.task.container.mounts or is_global(service.spec):
         return []
@@ -382,7 +389,7 @@ def is_waiting_for_pinned_node(view: StoreView, task: Task) -> bool:
         return True  # The cluster can't move a standalone container to another node.
     if not may_use_local_volume(template.task):
         return False
-    if node.status.state is not NodeState.DOWN or node.spec.availability is Availability.DRAIN:
+    if is_node_up(node) or node.spec.availability is Availability.DRAIN:
         return False
     volumes = find_slot_pinned_volumes(view, service, task.slot, template)
     return bool(volumes) and all(volume.node_id == node.id for volume in volumes)

@@ -12,7 +12,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import find_first_slot, find_slot_pinned_volumes, slots_with_data
-from swarmbus.dispatcher.core.tasks.lifecycle import is_in_future, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import is_in_future
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import ScaleStatus
 from swarmbus.kit.model.states import TaskState
@@ -69,7 +70,7 @@ def _find_hook_volume(view: StoreView, task: Task) -> VolumeKey | None:
     """Return the volume that a task copies, if the copy has hooks."""
     template = view.spec(task.service_id, task.spec_version)
     copy = None if template is None else template.task.copies
-    return VolumeKey(engine=copy.engine, name=copy.name) if copy is not None and (copy.before or copy.after) else None
+    return get_volume_key(copy) if copy is not None and (copy.before or copy.after) else None
 
 
 def _iter_volumes_above_minimum(view: StoreView, service: Service) -> Iterator[tuple[int, VolumeKey]]:

@@ -21,12 +21,13 @@ from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global, is_task_active, is_task_running, may_have_started
+from swarmbus.dispatcher.core.tasks.lifecycle import may_have_started
 from swarmbus.kit.model.data_mounts import expand_slot_path
 from swarmbus.kit.model.extensions import DIRECTORIES_KIND
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import is_task_active, is_task_running
 from swarmbus.kit.model.objects import Resource, Service, SpecVersion, Task, get_stack_name
-from swarmbus.kit.model.specs import Mount, ServiceSpec
+from swarmbus.kit.model.specs import Mount, ServiceSpec, is_global
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import SLOT, get_requested_pinning
 from swarmbus.kit.model.storage.mounted_data import locate_data

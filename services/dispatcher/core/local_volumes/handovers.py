@@ -6,9 +6,10 @@ drained the old task. A renamed service with a published port would start in tha
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.planning.control_loop import PlannerView, is_node_up
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, may_have_started
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView
+from swarmbus.dispatcher.core.tasks.lifecycle import may_have_started
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.liveness import is_node_up, is_task_active, is_task_on_node
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.writers import DataSource, is_turned_off, map_written_data
@@ -71,7 +72,7 @@ def _find_leaving_task(view: PlannerView, template: SpecVersion, shared: set[Dat
     for task in view.tasks_of_service(template.service_id).values():
         will_stop = service is None or is_being_updated(service) or not is_task_active(task)
         is_leaving = task.desired_state is TaskState.REMOVE or (is_unneeded and will_stop)
-        is_live = task.spec_version == template.version and TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
+        is_live = task.spec_version == template.version and is_task_on_node(task)
         # A node that is down applies the rule itself when it returns.
         if is_leaving and is_live and task.node_id is not None and is_node_up(view.nodes.get(task.node_id)):
             return task

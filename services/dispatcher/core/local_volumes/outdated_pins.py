@@ -13,9 +13,9 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     is_pinning_enabled,
     iter_pinned_volume_slots,
 )
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.dispatcher.core.tasks.replacement import is_node_lost
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
+from swarmbus.kit.model.liveness import is_task_active, is_task_on_node
 from swarmbus.kit.model.objects import LocalVolume, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import get_requested_pinning, get_volume_key
@@ -26,7 +26,7 @@ def iter_unpinned_writers(view: StoreView, pinned: LocalVolume, tasks: Iterable[
     """Yield the tasks that write to another copy of a volume, because pinning is off for them or was at their creation."""
     key = get_volume_key(pinned.held)
     for task in tasks:
-        is_writing = is_task_active(task) and TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
+        is_writing = is_task_active(task) and is_task_on_node(task)
         if task.node_id == pinned.node_id or not is_writing or is_node_lost(view, task.node_id):
             continue
         service, template = view.services.get(task.service_id), view.spec(task.service_id, task.spec_version)

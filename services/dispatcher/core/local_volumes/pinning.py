@@ -59,14 +59,15 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     remove_from_index,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_global, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task, is_node_lost
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_on_node
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
-from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.specs import ServiceSpec, is_global
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import (
     NAME_MAX,
     UNKNOWN_NODE,
@@ -134,7 +135,7 @@ class VolumePinningLoop:
     def load(self, view: PlannerView) -> Slices[list[Key]]:
         for nodes in iter_batches(view.nodes.values()):
             yield
-            self._unreported.update({node.id: None for node in nodes if _is_node_ready(node)})
+            self._unreported.update({node.id: None for node in nodes if is_node_ready(node)})
         for volumes in iter_batches(view.local_volumes.values()):
             yield
             for volume in volumes:
@@ -204,7 +205,7 @@ class VolumePinningLoop:
             self._reported.discard(node.id)
             self.reports.pop(node.id, None)
             return (*((node.id,) if node.id in self._volumes else ()), *self._stop_waiting_for_report(node.id))
-        if not _is_node_ready(node):
+        if not is_node_ready(node):
             self._reported.discard(node.id)  # The node sends a new report when it reconnects.
             return self._stop_waiting_for_report(node.id)
         if node.id not in self._reported:
@@ -227,7 +228,7 @@ class VolumePinningLoop:
             self._restores[job.id] = None
         elif job.id in self._restores and (copied := job.spec.task.copies) is not None:
             del self._restores[job.id]
-            key = VolumeKey(engine=copied.engine, name=copied.name)
+            key = get_volume_key(copied)
             if job.id not in view.services:
                 self._canceled[key] = None
             return (*self._nodes.get(key, ()), _to_work_queue_key(key))
@@ -253,7 +254,7 @@ class VolumePinningLoop:
             return []
         keys = [mounted.key for mounted in list_slot_volume_mounts(template, task.service_id, task.slot)]
         for key in keys:
-            if new is not None and (_may_be_writing(new) or (is_task_active(new) and not new.status.state.terminal)):
+            if new is not None and (is_task_on_node(new) or (is_task_active(new) and not new.status.state.terminal)):
                 self._users.setdefault(key, {})[new.id] = None
             else:
                 remove_from_index(self._users, key, task.id)
@@ -340,7 +341,7 @@ class VolumePinningLoop:
     def _list_writing_nodes(self, view: PlannerView, key: VolumeKey) -> set[NodeId]:
         """Return the nodes where tasks use a volume, except lost ones, whose copy a user may have abandoned."""
         users = filter(None, map(view.tasks.get, self._users.get(key, ())))
-        nodes = {task.node_id for task in users if task.node_id is not None and _may_be_writing(task)}
+        nodes = {task.node_id for task in users if task.node_id is not None and is_task_on_node(task)}
         return {each for each in nodes if not is_node_lost(view, each)}
 
     def _find_copy_in_use(self, view: PlannerView, task: Task, key: VolumeKey) -> NodeId | None:
@@ -348,7 +349,7 @@ class VolumePinningLoop:
         earlier = (each for each in view.get_slot_tasks(task.service_id, task.slot) if each.id != task.id)
         last = find_last_used_node(view, earlier, key)
         users = (view.tasks.get(each) for each in self._users.get(key, ()))
-        writing = {each.node_id for each in users if each and each.node_id and _may_be_writing(each)}
+        writing = {each.node_id for each in users if each and each.node_id and is_task_on_node(each)}
         nodes = list(writing) if last is None else [last]
         return nodes[0] if len(nodes) == 1 and nodes[0] in self._nodes.get(key, ()) else None
 
@@ -512,7 +513,7 @@ class VolumePinningLoop:
         if not bound or self._unreported or self._is_being_restored(view, key) or list_awaited_hosts(view, key):
             return None
         # Ignore tasks on lost nodes, because a user may have abandoned the copy of the volume on such a node.
-        active_users = (task for task in users if _may_be_writing(task) and not is_node_lost(view, task.node_id))
+        active_users = (task for task in users if is_task_on_node(task) and not is_node_lost(view, task.node_id))
         nodes = {task.node_id: None for task in active_users if task.node_id is not None}
         if not nodes and find_stale_volume_copy(view, key, self._nodes.get(key, ())):
             return None
@@ -575,15 +576,6 @@ def _mounted_volume_keys(view: PlannerView, service: ServiceId, template: Servic
 
 def _to_work_queue_key(key: VolumeKey) -> Key:
     return key.engine, key.name
-
-
-def _is_node_ready(node: Node) -> bool:
-    return node.status.state is NodeState.READY
-
-
-def _may_be_writing(task: Task) -> bool:
-    """Return whether a task may be writing to its volumes."""
-    return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
 
 
 def _build_volume_write_step(key: Key, writes: Sequence[tuple[LocalVolume, bool]]) -> AtomicWriteStep:

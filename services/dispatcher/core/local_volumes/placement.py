@@ -5,16 +5,13 @@ from __future__ import annotations
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     describe_volume_wait_reason,
 )
-from swarmbus.dispatcher.core.planning.control_loop import (
-    PlannerView,
-    get_slot_key,
-    is_node_up,
-)
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, get_slot_key
 from swarmbus.dispatcher.core.tasks.lifecycle import find_predecessor
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready, is_node_up
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.specs import VolumeCopy
-from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.backup_messages import was_stopped_for_backup
 from swarmbus.kit.model.value import Value
 
@@ -63,7 +60,7 @@ def get_move_task_placement(
 def is_backup_on_paused_node(view: PlannerView, task: Task) -> bool:
     """Return whether a task backs up a paused node's volume, or replaces the task that such a backup stopped."""
     node = None if task.node_id is None else view.nodes.get(task.node_id)
-    if node is None or node.spec.availability is not Availability.PAUSE or node.status.state is not NodeState.READY:
+    if node is None or node.spec.availability is not Availability.PAUSE or not is_node_ready(node):
         return False
     template = view.spec(task.service_id, task.spec_version)
     if template is not None and template.task.copies is not None:

@@ -46,16 +46,14 @@ from swarmbus.dispatcher.core.local_volumes.restored_hosts import (
     list_absent_hosts,
     list_awaited_hosts,
 )
-from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks, is_node_up
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    is_global,
-    is_task_active,
-)
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
+from swarmbus.kit.model.liveness import is_node_up, is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
+from swarmbus.kit.model.specs import is_global
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import (
@@ -176,7 +174,7 @@ def _blocked_wake_problems(view: StoreView) -> Iterator[VolumeProblem]:
 def _unreachable_volume_problems(view: StoreView, volumes: Iterable[LocalVolume]) -> Iterator[VolumeProblem]:
     for volume in volumes:
         node = view.nodes.get(volume.node_id)
-        if not volume.missing and node is not None and node.status.state is not NodeState.DOWN:
+        if not volume.missing and is_node_up(node):
             continue
         name = get_node_name(view, volume.node_id)
         problem = f"on {name}, which is down" if not volume.missing else f"not found on {name}"
@@ -498,7 +496,7 @@ def _suggest_volume_node_fix(view: StoreView, service: str, pinned: LocalVolume)
     is_drained = node is not None and node.spec.availability is Availability.DRAIN
     if pinned.move is not None:
         return suggest("wait for the remaining data to be copied")
-    if node is not None and node.status.state is not NodeState.DOWN:
+    if is_node_up(node):
         if node.spec.availability is Availability.ACTIVE:
             return suggest(f"wait for {name} to reconnect")
         target = _find_move_target(view, service)

@@ -12,9 +12,11 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
 from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
 )
-from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_job, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Task
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.view import get_node_name
 

@@ -29,8 +29,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
 from swarmbus.dispatcher.core.local_volumes.outdated_pins import iter_unpinned_writers
 from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_abandoned_volume
-from swarmbus.dispatcher.core.planning.control_loop import is_node_up
-from swarmbus.dispatcher.core.tasks.lifecycle import is_job, is_task_active, with_task_state
+from swarmbus.dispatcher.core.tasks.lifecycle import with_task_state
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import (
@@ -42,9 +41,11 @@ from swarmbus.kit.messages.volumes import (
 )
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
+from swarmbus.kit.model.liveness import is_node_ready, is_node_up, is_task_active, is_task_on_node
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service, Task
 from swarmbus.kit.model.retained_objects import build_retained_volume_error, find_retaining_service
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.specs import is_job
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.volume_availability import describe_unavailability
 from swarmbus.kit.model.storage.local_volumes import (
     HeldVolume,
@@ -215,7 +216,7 @@ def volume_to_remove(view: StoreView, request: RemoveLocalVolumeRequest) -> Loca
             f"volume {volume.name} is now pinned to {node.name}, so that copy has the current data"
         )
     _check_not_retained(view, volume)
-    is_ready = node.status.state is NodeState.READY
+    is_ready = is_node_ready(node)
     uses = list(_find_mounts_of_volume(view, volume)) if is_ready else []
     if uses:
         users = format_name_list(f"{use.service.name}.{use.task.slot or node.name}" for use in uses)
@@ -271,7 +272,7 @@ def _check_not_moving(view: StoreView, volume: LocalVolume) -> None:
 def is_removable(view: StoreView, volume: LocalVolume) -> bool:
     """Return whether the volume's node can remove it now."""
     node = view.nodes.get(volume.node_id)
-    is_ready = node is not None and node.status.state is NodeState.READY
+    is_ready = is_node_ready(node)
     return is_ready and not volume.missing and volume.held.made_at > 0
 
 
@@ -357,7 +358,7 @@ def _iter_volume_mounts(view: StoreView) -> Iterator[_TaskVolumeMount]:
         for task in view.tasks_of_service(service.id).values():
             node = None if task.node_id is None else view.nodes.get(task.node_id)
             template = view.spec(task.service_id, task.spec_version)
-            if node is None or template is None or not TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING:
+            if node is None or template is None or not is_task_on_node(task):
                 continue
             for mounted in iter_local_volume_mounts(task, template, node):
                 yield _TaskVolumeMount(service, task, mounted, node)
@@ -427,7 +428,7 @@ def _resolve_volume_key(view: StoreView, ref: str) -> VolumeKey:
         for each in list_slot_volume_mounts(service.spec, service.id, slot)
     }
     copied = (service.spec.task.copies for service in view.services.values())
-    mounted |= {VolumeKey(engine=each.engine, name=each.name) for each in copied if each is not None}
+    mounted |= {get_volume_key(each) for each in copied if each is not None}
     keys = [
         key
         for key in mounted | {get_volume_key(each.held) for each in view.local_volumes.values()}

@@ -12,10 +12,10 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     volume_pins_slot,
 )
 from swarmbus.dispatcher.core.local_volumes.duplicates import list_volume_copies
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.objects import LocalVolume, Service
+from swarmbus.kit.model.specs import is_global
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, get_volume_key
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
 from swarmbus.kit.state.view import StoreView, get_node_name

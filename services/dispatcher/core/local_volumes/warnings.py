@@ -30,11 +30,10 @@ from swarmbus.dispatcher.core.local_volumes.duplicates import (
 from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.dispatcher.core.local_volumes.writers import list_sharing_warnings
 from swarmbus.dispatcher.core.tasks.eligible_nodes import list_unmet_constraints
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global, is_job
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.objects import LocalVolume, Service
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, find_local_volume_mounts
 from swarmbus.kit.model.workloads.writers import identify_data, locate_database, map_written_data

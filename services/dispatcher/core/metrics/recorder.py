@@ -19,11 +19,10 @@ from swarmbus.dispatcher.core.base.pacing import get_heartbeat_period_s
 from swarmbus.dispatcher.core.metrics.history import MetricsHistory
 from swarmbus.dispatcher.core.metrics.series import STEP_S, build_totals
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_running
 from swarmbus.kit.messages.service_load import ServiceTraffic, ServiceUsage
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import is_node_up, is_task_running
 from swarmbus.kit.model.objects import Object, Service, Task
-from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.latency import BUCKETS
 from swarmbus.kit.model.validation.validate_scaling import has_counted_port
 from swarmbus.kit.state.state import StoreState
@@ -201,7 +200,7 @@ class HistoryRecorder:
         return step
 
     def _iter_live_nodes(self) -> Iterator[NodeId]:
-        return (node.id for node in self._state.nodes.values() if node.status.state is not NodeState.DOWN)
+        return (node.id for node in self._state.nodes.values() if is_node_up(node))
 
     def _sample_step(self, step: _OpenStep, now: float) -> Slices[None]:
         step.replicas = dict(self._running)

@@ -27,6 +27,7 @@ from swarmbus.kit.messages.task_reports import (
     TaskReportsRequest,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.task_reports import (
@@ -154,7 +155,7 @@ def has_status_command(state: StoreState, task: Task) -> bool:
 
 
 def _is_serving(task: Task) -> bool:
-    return task.status.state <= TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE
+    return task.status.state <= TaskState.RUNNING and is_task_active(task)
 
 
 def _sanitize_result(result: StatusResult) -> StatusResult:

@@ -8,8 +8,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.messages.task_reports import DATABASES_MAX, HEARTBEAT_DATABASE_TASKS_MAX, UnsavedDatabases
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.task_reports import sanitize_status_text
@@ -38,7 +37,7 @@ class UnsavedDatabaseReports:
 
     def list_files(self, service: Service) -> Iterator[tuple[NodeId, WrittenFiles]]:
         """Yield the files of the running tasks of a service's stack, and those that nodes keep for that stack."""
-        stack = service.spec.annotations.labels.get(STACK_LABEL, "")
+        stack = get_stack_name(service)
         for node, by_stack in self._files.items() if stack and is_app_process(service.spec) else ():
             for files in by_stack.get(stack, ()):
                 task = self._state.tasks.get(TaskId(files.id))
@@ -50,7 +49,7 @@ class UnsavedDatabaseReports:
         service = self._state.services.get(service_id) if self._files else None
         if service is None or not is_app_process(service.spec) or is_copy_disabled(service.spec.task):
             return {}
-        stack = service.spec.annotations.labels.get(STACK_LABEL, "")
+        stack = get_stack_name(service)
         found = (
             (not files.retained_at, files.retained_at, files.slot, node)
             for node, by_stack in self._files.items()

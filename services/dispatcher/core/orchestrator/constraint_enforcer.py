@@ -19,18 +19,12 @@ from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key,
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.index import reservable_resources
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_schedulable
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    NewId,
-    is_global,
-    is_job,
-    is_staged_on_same_node,
-    is_task_active,
-    may_have_started,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_staged_on_same_node, may_have_started
 from swarmbus.dispatcher.core.tasks.replacement import plan_task_eviction
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Cluster, Node, Task
-from swarmbus.kit.model.specs import GenericResource, Resources
+from swarmbus.kit.model.specs import GenericResource, Resources, is_global, is_job
 from swarmbus.kit.model.states import Availability, NodeState, RestartCondition, TaskState
 from swarmbus.kit.model.status.node_conditions import NodeCondition, find_blocking_condition
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode

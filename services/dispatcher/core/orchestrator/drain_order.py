@@ -17,18 +17,16 @@ from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     find_predecessor,
-    is_global,
     is_in_future,
-    is_job,
     is_on_unusable_node,
     is_staged,
     is_standalone_container_task,
-    is_task_active,
     needs_no_stop,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active, is_task_serving
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.specs import Global
+from swarmbus.kit.model.specs import Global, is_global, is_job
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 
 DRAIN_WAIT_S = 300.0
@@ -59,7 +57,7 @@ class DrainOrder:
     def request_turn(self, view: PlannerView, service: Service, task: Task, now: float) -> float:
         """Return the time until which a task stays on its unusable node. If that has passed, the caller must move it."""
         node = None if task.node_id is None else view.nodes.get(task.node_id)
-        is_running = task.desired_state is task.status.state is TaskState.RUNNING
+        is_running = is_task_serving(task)
         if node is None or node.status.state not in {NodeState.READY, NodeState.UNKNOWN} or not is_running:
             return 0.0
         if is_global(service.spec):

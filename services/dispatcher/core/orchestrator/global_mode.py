@@ -13,19 +13,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter
 
 from swarmbus.dispatcher.core.orchestrator.replicated import is_slot_filled
-from swarmbus.dispatcher.core.planning.control_loop import (
-    AtomicWriteStep,
-    Key,
-    PlannerView,
-    ReconcilePlan,
-    SlotKey,
-    is_node_up,
-)
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, SlotKey
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
-from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_node_up, is_task_active
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Global
 from swarmbus.kit.model.states import TaskState
@@ -137,7 +131,7 @@ def _stop_surplus_tasks(
     for key, slot in slots:
         slot_node = view.nodes.get(NodeId(str(key)))
         # The restart loop stops the task of a drained node, after the node's other tasks.
-        if slot_node is not None and is_node_up(slot_node) and satisfies_all_constraints(slot_node, constraints):
+        if is_node_up(slot_node) and satisfies_all_constraints(slot_node, constraints):
             for task in _find_duplicate_tasks(slot):
                 yield AtomicWriteStep(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN),))
             continue

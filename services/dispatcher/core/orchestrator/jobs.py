@@ -27,16 +27,15 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     get_job_iteration,
     get_task_history_limit,
     is_in_future,
-    is_job,
-    is_task_active,
     may_restart,
     with_desired_state,
 )
 from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.paused_activities import get_schedule_activity, is_paused
-from swarmbus.kit.model.specs import CronSchedule, GlobalJob, ReplicatedJob
+from swarmbus.kit.model.specs import CronSchedule, GlobalJob, ReplicatedJob, is_job
 from swarmbus.kit.model.states import Overlap, TaskState
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints

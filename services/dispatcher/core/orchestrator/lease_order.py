@@ -15,11 +15,10 @@ from __future__ import annotations
 from swarmbus.dispatcher.core.leases.stored import find_lease_holder
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, TaskSpecMatcher
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey, get_slot_key
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, is_task_running
 from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
+from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_running
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.workloads.leases import get_lease_scope, has_lease, is_routed_to_holder
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 
@@ -79,4 +78,4 @@ def _describe_missing_slots(view: PlannerView, service: Service, own: SlotKey) -
 def _is_known_to_run(view: PlannerView, task: Task) -> bool:
     """After a leader change, the task of the failed leader's node still appears to be running, so the node must be ready."""
     node = None if task.node_id is None else view.nodes.get(task.node_id)
-    return is_task_running(task) and node is not None and node.status.state is NodeState.READY
+    return is_task_running(task) and is_node_ready(node)

@@ -22,6 +22,7 @@ from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key,
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.lifecycle import with_task_state
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_up, is_task_on_node
 from swarmbus.kit.model.objects import Cluster, Node, RevokedCertificate
 from swarmbus.kit.model.states import NodeState, Role, TaskState
 from swarmbus.kit.model.validation.cluster_size_limits import with_revoked_certificate
@@ -115,7 +116,7 @@ class LostNodeLoop:
 def _archive_and_removal_times(cluster: Cluster | None, node: Node) -> tuple[float, float]:
     """Return the times when a node is archived and permanently removed. Neither happens to managers."""
     is_worker = node.role is Role.WORKER and node.spec.desired_role is Role.WORKER
-    if cluster is None or not is_worker or node.status.state is not NodeState.DOWN:
+    if cluster is None or not is_worker or is_node_up(node):
         return float("inf"), float("inf")
     settings = cluster.spec.orchestration
     archive_at, remove_at = (
@@ -127,7 +128,7 @@ def _archive_and_removal_times(cluster: Cluster | None, node: Node) -> tuple[flo
 
 def _mark_tasks_orphaned(view: PlannerView, key: Key, now: float, error: str) -> Iterable[AtomicWriteStep]:
     for task in view.tasks_of_node(NodeId(str(key))).values():
-        if TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING:
+        if is_task_on_node(task):
             yield AtomicWriteStep(
                 key=key, puts=(with_task_state(task, TaskState.ORPHANED, now, "task orphaned", error),)
             )

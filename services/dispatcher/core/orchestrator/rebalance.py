@@ -40,14 +40,9 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.scheduler.node_index.rebalance import RebalanceMove, rebalance, revert_moves
 from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    NewId,
-    is_on_unusable_node,
-    is_task_active,
-    new_task,
-    with_desired_state,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_on_unusable_node, new_task, with_desired_state
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState

@@ -38,11 +38,13 @@ from swarmbus.dispatcher.core.local_volumes.restored_hosts import (
 )
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import with_desired_state
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, next_spec_version
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import NodeSpec, ServiceSpec
 from swarmbus.kit.model.states import Availability, TaskState
 from swarmbus.kit.model.storage.local_volumes import UNKNOWN_NODE, VolumeKey, build_local_volume_id, get_volume_key
@@ -296,4 +298,4 @@ def _with_node_ids(spec: ServiceSpec, ids: Mapping[NodeId, NodeId]) -> ServiceSp
 
     placement = spec.task.placement
     placement = replace(placement, constraints=tuple(map(translate, placement.constraints)))
-    return redeclare_system_task(spec, replace(spec, task=replace(spec.task, placement=placement)))
+    return redeclare_system_task(spec, replace_task(spec, placement=placement))

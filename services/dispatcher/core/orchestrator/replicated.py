@@ -45,12 +45,12 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     IDLE_REASON,
     NewId,
     is_stopped_for_sleep,
-    is_task_active,
     may_restart,
     with_desired_state,
 )
 from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated as ReplicatedMode
 from swarmbus.kit.model.states import TaskState

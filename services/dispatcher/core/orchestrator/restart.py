@@ -55,11 +55,9 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     get_restart_policy,
     get_target_task_state,
     is_in_future,
-    is_job,
     is_job_task,
     is_on_unusable_node,
     is_staged,
-    is_task_active,
     may_have_started,
     may_restart,
     needs_no_stop,
@@ -76,8 +74,9 @@ from swarmbus.dispatcher.core.tasks.replacement import (
     plan_task_replacement,
 )
 from swarmbus.kit.model.ids import ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active, is_task_serving
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Service, Task
-from swarmbus.kit.model.specs import Resources
+from swarmbus.kit.model.specs import Resources, is_job
 from swarmbus.kit.model.states import Availability, NodeState, PublishMode, TaskState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -292,7 +291,7 @@ def _can_start_replacement_first(view: PlannerView, service: Service, task: Task
     return (
         starts_first(service.spec, service.spec.update)
         and bool(task.slot)
-        and task.desired_state is task.status.state is TaskState.RUNNING
+        and is_task_serving(task)
         and not is_node_lost(view, task.node_id)
         and not any(is_tied_to_volume(view, service, task.slot, each) for each in (service.spec, template) if each)
         and may_restart(view, task, (), now)

@@ -51,10 +51,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     STAGED,
     NewId,
     has_run,
-    is_global,
-    is_job,
     is_staged,
-    is_task_active,
     new_task,
     stop_task,
     with_desired_state,
@@ -77,10 +74,11 @@ from swarmbus.dispatcher.core.versions.specs import (
 )
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task, UpdateStatus
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.rollback_data import describe_data_change
-from swarmbus.kit.model.specs import Mount
+from swarmbus.kit.model.specs import Mount, is_global, is_job
 from swarmbus.kit.model.states import FailureAction, MountType, PublishMode, TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.status.status_reasons import get_update_reason
@@ -483,7 +481,7 @@ def can_run_extra_task(view: PlannerView, service: Service) -> bool:
     counts: dict[NodeId, int] = {}
     for slot in view.get_tasks_by_slot(service.id).values():
         for task in slot.values():
-            holds = has_ports or task.desired_state <= TaskState.COMPLETE
+            holds = has_ports or is_task_active(task)
             if task.node_id is not None and holds and not task.status.state.terminal:
                 counts[task.node_id] = counts.get(task.node_id, 0) + 1
     limit = 1 if has_ports else max_replicas

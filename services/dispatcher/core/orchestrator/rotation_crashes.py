@@ -17,17 +17,12 @@ from typing import Final
 
 from swarmbus.dispatcher.core.orchestrator.update_progress import Progress, get_active_update_config
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    get_task_finish_time,
-    is_in_future,
-    is_job,
-    is_task_active,
-    may_restart,
-    restart_delay,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import is_in_future, may_restart, restart_delay
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS, is_rotating_secrets, is_undoing_rotation
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import FailureAction, TaskState
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, was_running_continuously
 from swarmbus.kit.state.transaction_checks import is_being_updated

@@ -32,6 +32,7 @@ from swarmbus.kit.model.ids import ConfigId, NodeId
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Config, LocalVolume, Network, Node, Object, Secret, Service
 from swarmbus.kit.model.retained_objects import outlives_stack
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
@@ -164,7 +165,7 @@ def _find_stack_services(view: PlannerView, expiry: StackEnd) -> list[Service]:
 
 def _build_removal_step(record: Config, found: Sequence[Object], object_types: str) -> AtomicWriteStep:
     labels = {**record.spec.annotations.labels, LEFT: f"{len(found)} {object_types}"}
-    spec = replace(record.spec, annotations=replace(record.spec.annotations, labels=labels))
+    spec = replace_labels(record.spec, labels)
     return AtomicWriteStep(key=record.id, puts=(replace(record, spec=spec),), removes=tuple(found[:REMOVED_MAX]))
 
 

@@ -27,16 +27,15 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     find_predecessor,
     get_job_iteration,
-    get_task_finish_time,
     get_task_history_limit,
-    is_job,
-    is_task_active,
     needs_no_stop,
     with_desired_state,
     with_task_state,
 )
 from swarmbus.kit.model.ids import ServiceId, TaskId
+from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active
 from swarmbus.kit.model.objects import Cluster, Service, Task
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.completion import Completion, find_last_stopped_run, get_permitted_completion
 from swarmbus.kit.state.state import ObjectChangeEvent

@@ -23,22 +23,20 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     find_predecessor,
     get_restart_policy,
-    get_task_finish_time,
     has_run,
-    is_global,
     is_in_future,
     is_on_unusable_node,
     is_staged,
     is_stopped_for_sleep,
-    is_task_active,
     may_restart,
     restart_delay,
     was_stopped_by_node,
 )
 from swarmbus.dispatcher.core.tasks.replacement import is_being_prepared
 from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
-from swarmbus.kit.model.specs import UpdateConfig
+from swarmbus.kit.model.specs import UpdateConfig, is_global
 from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
 from swarmbus.kit.model.workloads.completion import (
     Completion,

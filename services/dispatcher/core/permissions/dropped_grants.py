@@ -18,8 +18,9 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.kit.model.extensions import GRANTS_KIND
-from swarmbus.kit.model.objects import Resource
+from swarmbus.kit.model.objects import Resource, get_stack_name
 from swarmbus.kit.model.security.grants import Grant
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create
@@ -39,7 +40,7 @@ def build_grant(spec: ServiceSpec, denials: Iterable[object]) -> Grant:
     """Return the grant of a stored spec, without the values that may be sensitive and that no permission depends on."""
     container = replace(spec.task.container, env=(), command=(), args=(), health_check=None, registry_auth="")
     excused = tuple(sorted(hash_denials(denials)))
-    return Grant(spec=replace(spec, task=replace(spec.task, container=container)), excused=excused)
+    return Grant(spec=replace_task(spec, container=container), excused=excused)
 
 
 def hash_denials(denials: Iterable[object]) -> frozenset[bytes]:
@@ -96,4 +97,4 @@ def _list_stack_records(view: StoreView, stack: str) -> list[Resource]:
 
 def _get_stack(view: StoreView, record: Resource) -> str:
     grants = list_dropped_grants(view, DROPPED_GRANTS.get_key(record))
-    return grants[0].spec.annotations.labels.get(STACK_LABEL, "") if grants else ""
+    return get_stack_name(grants[0]) if grants else ""

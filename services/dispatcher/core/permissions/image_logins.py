@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Secret, SpecVersion, Task, get_stack_name
 from swarmbus.kit.model.security.stored_logins import (
     build_login_secret_name,
     get_image_registry,
     get_login_scope,
 )
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.view import StoreView
 
 
@@ -39,7 +39,7 @@ def list_login_tasks(view: StoreView, registry: str, stack: str) -> Iterator[Tas
 
 
 def _get_pulled_image(task: Task, spec: SpecVersion | None) -> str:
-    is_active = not task.status.state.terminal and task.desired_state <= TaskState.COMPLETE
+    is_active = not task.status.state.terminal and is_task_active(task)
     return spec.task.container.image if is_active and spec is not None and spec.task.driver == "docker" else ""
 
 

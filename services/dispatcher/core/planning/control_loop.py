@@ -14,8 +14,9 @@ from typing import Protocol, TypeVar
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node, Object, Task
-from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.states import Protocol as PortProtocol
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -37,18 +38,9 @@ def get_slot_key(task: Task) -> SlotKey:
     return task.node_id
 
 
-def is_node_up(node: Node | None) -> bool:
-    """Return whether a node exists and isn't down."""
-    return node is not None and node.status.state is not NodeState.DOWN
-
-
 def can_node_keep_tasks(node: Node | None) -> bool:
     """Return whether a node can keep its tasks: it exists and is neither down nor drained."""
-    return (
-        node is not None
-        and node.status.state is not NodeState.DOWN
-        and node.spec.availability is not Availability.DRAIN
-    )
+    return is_node_up(node) and node.spec.availability is not Availability.DRAIN
 
 
 def remove_from_index(index: dict[KeyT, dict[MemberT, None]], key: KeyT, member: MemberT) -> None:

@@ -9,8 +9,8 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import PublishMode, TaskState, UpdateState
 from swarmbus.kit.model.workloads.canary import with_stable_spec

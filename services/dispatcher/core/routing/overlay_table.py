@@ -37,12 +37,13 @@ from swarmbus.kit.messages.overlay import (
 )
 from swarmbus.kit.model.data_mounts import expand_slot_hostname
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_node_ready, is_node_up
 from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.networking.sites import SiteIndex, get_site, is_relay, supports_sites
-from swarmbus.kit.model.objects import Cluster, Network, Node, Service, Task
+from swarmbus.kit.model.objects import Cluster, Network, Node, Service, Task, get_stack_name
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.leases import is_routed_to_holder
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -405,7 +406,7 @@ def _build_service_entries(view: StoreView, service: Service) -> Iterable[_Servi
             network_id=network_id,
             names=tuple(dict.fromkeys((service.spec.annotations.name, *config.aliases))),
             addresses=virtual.get(network_id, ()),
-            stack=service.spec.annotations.labels.get(STACK_LABEL, ""),
+            stack=get_stack_name(service),
             tasks=tuple(
                 sorted(task.id for task in tasks if any(each.network_id == network_id for each in task.networks))
             ),
@@ -418,7 +419,7 @@ def _accepts_connections(view: StoreView, task: Task) -> bool:
     if task.status.state is not TaskState.RUNNING or task.desired_state > TaskState.COMPLETE or task.node_id is None:
         return False
     node = view.nodes.get(task.node_id)
-    return node is not None and node.status.state is not NodeState.DOWN
+    return is_node_up(node)
 
 
 def _get_service_fields_for_tasks(service: object) -> object:
@@ -466,7 +467,7 @@ def _task_changed(old: object, new: object) -> bool:
 
 def _is_node_ready(view: StoreView, node_id: NodeId) -> bool:
     node = view.nodes.get(node_id)
-    return node is not None and node.status.state is NodeState.READY
+    return is_node_ready(node)
 
 
 def _get_node_fields(node: object) -> object:

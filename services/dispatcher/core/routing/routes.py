@@ -43,12 +43,13 @@ from swarmbus.dispatcher.core.routing.route_policies import (
     with_policy_data,
     with_task_socket,
 )
-from swarmbus.dispatcher.core.routing.single_backends import has_process, list_single_backend
+from swarmbus.dispatcher.core.routing.single_backends import list_single_backend
 from swarmbus.dispatcher.core.tasks.held_tasks import HeldTasks, list_changed_holds
 from swarmbus.kit.messages.routes import FAKE_CONTAINER_PREFIX, Backend, MoreBackends, PortProblem, Route, RouteTable
 from swarmbus.kit.model import objects
 from swarmbus.kit.model.cluster_specs import ClusterIngressConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import has_process
 from swarmbus.kit.model.networking.ingress import get_wake_timeout_s
 from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address
 from swarmbus.kit.model.networking.port_coverage import list_foreign_login_headers, without_request_headers
@@ -61,6 +62,7 @@ from swarmbus.kit.model.networking.route_costs import MESH_PORT, PROXY_LABELS, T
 from swarmbus.kit.model.networking.sites import is_reached_by_tunnel
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
+from swarmbus.kit.model.text import format_address
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.leases import is_routed_to_holder
@@ -482,7 +484,7 @@ class RouteTableBuilder:
         addr, port = node.status.addr, self._mesh_ports.get(node.id, self._assumed_mesh_port)
         if not (addr and port):
             return ""
-        return f"[{addr}]:{port}" if ":" in addr else f"{addr}:{port}"
+        return format_address(addr, port)
 
     def _get_revocations_if_changed(self, view: StoreView) -> tuple[objects.RevokedCertificate, ...]:
         """Return all revoked node certificates if any was revoked since the last call.

@@ -10,14 +10,9 @@ from __future__ import annotations
 
 from swarmbus.dispatcher.core.leases.stored import find_lease_holder
 from swarmbus.dispatcher.core.routing.slot_dns_names import get_slot_task_priority, is_task_on_live_node
+from swarmbus.kit.model.liveness import has_process
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.view import StoreView
-
-
-def has_process(task: Task) -> bool:
-    """Return whether a task may be listening, even if it isn't healthy yet or is being stopped."""
-    return TaskState.STARTING <= task.status.state <= TaskState.RUNNING
 
 
 def list_single_backend(view: StoreView, service: Service, slot: int) -> list[Task]:

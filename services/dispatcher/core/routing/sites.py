@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.routing.addresses import is_routable_address
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready, is_node_up
 from swarmbus.kit.model.networking.sites import (
     RELAY_LABEL,
     SITE_LABEL,
@@ -18,7 +19,7 @@ from swarmbus.kit.model.networking.sites import (
     supports_sites,
 )
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.states import NodeState, Role
+from swarmbus.kit.model.states import Role
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
@@ -68,7 +69,7 @@ class SiteLoop:
         relay = _choose_relay(list(nodes.values()), now)
         wrong = (each for each in nodes.values() if (RELAY_LABEL in each.spec.annotations.labels) != (each is relay))
         puts = tuple(_with_label(each, RELAY_LABEL, "true" if each is relay else "") for each in wrong)
-        due = 0.0 if relay is None or relay.status.state is NodeState.READY else relay.status.since + RELAY_GRACE_S
+        due = 0.0 if relay is None or is_node_ready(relay) else relay.status.since + RELAY_GRACE_S
         return ReconcilePlan(
             steps=[AtomicWriteStep(key=_RELAY, puts=puts)] if puts else (), wakes={_RELAY: due} if due > now else {}
         )
@@ -80,7 +81,7 @@ class SiteLoop:
         """
         observed = self.observed[node.id]
         shared = sorted(get_site(each) for each in nodes.values() if self.observed.get(each.id) == observed)
-        live = (each for each in nodes.values() if each.status.state is NodeState.READY)
+        live = (each for each in nodes.values() if is_node_ready(each))
         taken = {"", *(get_site(each) for each in live if each.status.addr == node.status.addr)}
         return next((each for each in (*shared, observed) if each not in taken), node.id)
 
@@ -90,11 +91,11 @@ def _choose_relay(nodes: Sequence[Node], now: float) -> Node | None:
         return None
     managers = [each for each in nodes if each.role is Role.MANAGER and supports_sites(each)]
     current = find_relay(managers)
-    if current is not None and current.status.state is not NodeState.DOWN:
+    if is_node_up(current):
         is_in_grace = now < current.status.since + RELAY_GRACE_S
-        if is_in_grace or current.status.state is NodeState.READY:
+        if is_in_grace or is_node_ready(current):
             return current
-    ready = (each for each in managers if each.status.state is NodeState.READY)
+    ready = (each for each in managers if is_node_ready(each))
     return min(ready, key=lambda each: (each.meta.created_at, each.id), default=current)
 
 

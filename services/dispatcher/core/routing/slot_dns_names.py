@@ -13,10 +13,10 @@ from collections.abc import Iterable
 
 from swarmbus.dispatcher.core.routing.canary_traffic import is_hidden_canary_task
 from swarmbus.dispatcher.core.tasks.held_tasks import HeldTasks
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.kit.model.ids import ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_node_up, is_task_active
 from swarmbus.kit.model.objects import Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.view import StoreView
 
 
@@ -25,7 +25,7 @@ def is_task_on_live_node(view: StoreView, task: Task) -> bool:
     if task.node_id is None or task.status.state < TaskState.ASSIGNED or task.status.state.terminal:
         return False
     node = view.nodes.get(task.node_id)
-    return node is not None and node.status.state is not NodeState.DOWN
+    return is_node_up(node)
 
 
 class SlotDnsNames:

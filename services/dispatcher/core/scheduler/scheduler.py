@@ -30,15 +30,10 @@ from swarmbus.dispatcher.core.scheduler.node_index.task_group import GroupKey, S
 from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.scheduler.scheduling_pass import ALL, EXPLAIN, SchedulingPass
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    STAGED,
-    is_staged,
-    is_staged_on_same_node,
-    is_task_active,
-    lacked_directory,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import STAGED, is_staged, is_staged_on_same_node, lacked_directory
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, VolumeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Cluster, Node, SpecVersion, Task, Volume
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode

@@ -31,13 +31,10 @@ from swarmbus.dispatcher.core.scheduler.pending_tasks import group_key
 from swarmbus.dispatcher.core.scheduler.preemption import find_evictions, remaining_eviction_budget
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.scheduler.site_avoidance import AVOIDS_SITES, list_avoided_nodes
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    IDLE_REASON,
-    PENDING,
-    is_task_active,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import IDLE_REASON, PENDING
 from swarmbus.dispatcher.core.tasks.lifecycle import with_desired_state as wanted_state
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode

@@ -30,6 +30,7 @@ from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
 from swarmbus.dispatcher.core.sessions.port_access import find_port_access
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task, Volume
 from swarmbus.kit.model.specs import GenericResource
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -236,7 +237,7 @@ class AssignmentsBuilder:
     def _record_sent_task(self, task: Task, spec: SpecVersion | None, login_ids: tuple[str, ...]) -> None:
         template = (task.service_id, task.spec_version)
         sent = _SentTaskState(template=template, desired_state=task.desired_state, generic=task.generic)
-        if spec is not None and not task.status.state.terminal and task.desired_state <= TaskState.COMPLETE:
+        if spec is not None and not task.status.state.terminal and is_task_active(task):
             container = spec.task.container
             sent = replace(
                 sent,

@@ -29,8 +29,8 @@ from swarmbus.kit.errors import Details, ErrorReason, FailedPrecondition, Invali
 from swarmbus.kit.model.backoff import align_delay_s
 from swarmbus.kit.model.cluster_specs import DispatcherConfig
 from swarmbus.kit.model.ids import NodeId, SessionId
+from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.node_status_messages import RESTART_GRACE_S_MAX, TWO_MACHINES, expected_by
 from swarmbus.kit.state.view import StoreView
 
@@ -103,7 +103,7 @@ class AgentSessions:
 
     def start_heartbeat_deadlines(self, nodes: Iterable[Node], now: float) -> list[NodeId]:
         """Start a heartbeat deadline for every node that isn't known to be down, and return those nodes."""
-        known = [node for node in nodes if node.status.state is not NodeState.DOWN]
+        known = [node for node in nodes if is_node_up(node)]
         for node in known:
             # Compute how long a restarting node may still be away. Its expected return time and ``since`` may come from
             # a clock that was ahead of this leader's, so if ``since`` is in the future, count from ``since``.

@@ -9,7 +9,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
 )
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Service
-from swarmbus.kit.model.specs import Global, GlobalJob, ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, is_global
 from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.workloads.constraints import (
     Constraint,
@@ -46,7 +46,7 @@ def _node_meets_constraint(node: Node, text: str) -> bool:
 
 def is_slot_eligible(view: PlannerView, service: Service, slot: SlotKey) -> bool:
     """Return whether a service can have a task in a slot. For a global service, the slot's node must be eligible."""
-    if not isinstance(service.spec.mode, Global | GlobalJob):
+    if not is_global(service.spec):
         return True
     slot_node = view.nodes.get(NodeId(str(slot)))
     constraints = parse_constraints(service.spec.task.placement.constraints)

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_running
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.liveness import is_task_running
 from swarmbus.kit.model.objects import Resource, Service, Task, get_stack_name
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.workloads.traffic_holds import TrafficHold

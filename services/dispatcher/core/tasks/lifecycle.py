@@ -11,17 +11,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.control_loop import (
-    PlannerView,
-    SlotKey,
-    can_node_keep_tasks,
-    get_slot_key,
-    is_node_up,
-)
+from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey, can_node_keep_tasks, get_slot_key
 from swarmbus.kit.model.cluster_specs import OrchestrationConfig
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
+from swarmbus.kit.model.liveness import get_task_finish_time, is_node_up, is_task_active
 from swarmbus.kit.model.objects import Service, Task, TaskStatus
-from swarmbus.kit.model.specs import DriverConfig, Global, GlobalJob, ReplicatedJob, RestartPolicy, ServiceSpec
+from swarmbus.kit.model.specs import (
+    DriverConfig,
+    RestartPolicy,
+    ServiceSpec,
+    is_global,
+    is_job,
+)
 from swarmbus.kit.model.states import EndpointMode, PublishMode, RestartCondition, TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_shutdown_reason, get_status_reason
@@ -52,20 +53,10 @@ release would then start the task next to the old one, on the same volumes.
 """
 
 
-def is_job(spec: ServiceSpec) -> bool:
-    """Return whether a service's tasks run to completion."""
-    return isinstance(spec.mode, ReplicatedJob | GlobalJob)
-
-
 def is_standalone_container_task(view: StoreView, task: Task) -> bool:
     """Return whether a task is only a placeholder for a user's standalone container."""
     template = view.spec(task.service_id, task.spec_version)
     return template is not None and is_standalone(template.task)
-
-
-def is_global(spec: ServiceSpec) -> bool:
-    """Return whether a service has one slot per node."""
-    return isinstance(spec.mode, Global | GlobalJob)
 
 
 def is_endpoint_allocated(service: Service) -> bool:
@@ -160,19 +151,6 @@ def may_have_started(task: Task) -> bool:
     return TaskState.STARTING <= task.status.state <= TaskState.FAILED
 
 
-def is_task_active(task: Task) -> bool:
-    """Return whether a task is active, that is, it hasn't been marked for shutdown or removal.
-
-    A job's completed task also counts as active.
-    """
-    return task.desired_state <= TaskState.COMPLETE
-
-
-def is_task_running(task: Task) -> bool:
-    """Return whether a task is running, and hasn't been marked for shutdown or removal."""
-    return task.status.state is TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE
-
-
 def is_staged(task: Task) -> bool:
     return task.desired_state is STAGED
 
@@ -222,10 +200,6 @@ def is_stopped_for_sleep(task: Task) -> bool:
 def needs_no_stop(task: Task) -> bool:
     """Return whether a task has terminated or isn't assigned, so that it doesn't need to be stopped."""
     return task.status.state.terminal or task.status.state < TaskState.ASSIGNED
-
-
-def get_task_finish_time(task: Task) -> float:
-    return task.status.applied_at or task.status.timestamp
 
 
 def is_in_future(stamp: float, now: float) -> bool:

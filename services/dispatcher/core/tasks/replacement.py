@@ -9,14 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.planning.control_loop import (
-    AtomicWriteStep,
-    Key,
-    PlannerView,
-    SlotKey,
-    get_slot_key,
-    is_node_up,
-)
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, SlotKey, get_slot_key
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     RECOVERED_S,
     STAGED,
@@ -25,11 +18,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     get_job_iteration,
     get_restart_policy,
     has_run,
-    is_global,
-    is_job,
     is_staged,
-    is_task_active,
-    is_task_running,
     may_restart,
     new_task,
     next_restart_attempt,
@@ -41,8 +30,9 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 )
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_up, is_task_active, is_task_on_node, is_task_running
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task, is_update_held, with_stable_spec
@@ -259,7 +249,7 @@ def plan_task_eviction(
 
 def may_still_be_running(view: StoreView, task: Task) -> bool:
     """Return whether a task that was shut down may still be running on a node that can report when it stops."""
-    return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING and not is_node_lost(view, task.node_id)
+    return is_task_on_node(task) and not is_node_lost(view, task.node_id)
 
 
 def is_node_lost(view: StoreView, node_id: NodeId | None) -> bool:

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, with_desired_state
 from swarmbus.dispatcher.core.versions.specs import preserve_rollback_target
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import CanaryStatus

@@ -21,7 +21,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.protection import may_revert_rotation
-from swarmbus.dispatcher.core.tasks.lifecycle import is_job
 from swarmbus.dispatcher.core.versions.canary_transitions import (
     STARTING,
     apply_canary_rules,
@@ -34,7 +33,8 @@ from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Object, Secret, Service, SpecVersion, UpdateStatus, Volume
 from swarmbus.kit.model.security.secret_fingerprints import with_rejected_fingerprint
-from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
+from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec, is_job
 from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.status.status_reasons import get_update_reason
@@ -77,7 +77,7 @@ class SecretOrConfigKind(Struct, Generic[PayloadT], frozen=True):
         else:
             configs = tuple(replace(r, config_id=ConfigId(new)) if r.config_id in old else r for r in container.configs)
             container = replace(container, configs=configs)
-        return replace(spec, task=replace(spec.task, container=container))
+        return replace_task(spec, container=container)
 
     def switch_rollback_target(
         self, service: Service, switch: Callable[[ServiceSpec], ServiceSpec]

@@ -18,12 +18,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.features.alerts.core.notifications import AlertNotification
-from swarmbus.features.alerts.core.text import TITLE_MAX, TextNotification, format_text, truncate
+from swarmbus.features.alerts.core.text import TITLE_MAX, TextNotification, format_text
 from swarmbus.features.alerts.records import AlertFormat, detect_receiver_format, is_discord_address
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import NO_REMEDY
 from swarmbus.kit.model.syntax.flatten import with_issue_json_keys
+from swarmbus.kit.model.text import truncate
 
 SLACK_LENGTH_MAX, DISCORD_LENGTH_MAX, TELEGRAM_LENGTH_MAX = 4000, 2000, 4096
 """The limits on a chat message. They are measured in UTF-16 code units, the strictest way to count characters."""

@@ -19,6 +19,7 @@ from swarmbus.features.alerts.core.notifications import AlertNotification
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue, order_by_cause
 from swarmbus.kit.model.status.status_text import format_status_message
+from swarmbus.kit.model.text import format_names, truncate
 
 DETAILED_ISSUES_MAX = 10
 """Number of issues that one message describes in full. Any others are listed by name."""
@@ -102,14 +103,9 @@ def _format_body_lines(
 
 
 def _format_issue_names(issues: Iterable[Issue]) -> str:
-    names = list(dict.fromkeys(issue.name for issue in issues))
-    return ", ".join(names[:NAMES_MAX]) + (", …" if len(names) > NAMES_MAX else "")
+    return format_names(dict.fromkeys(issue.name for issue in issues), NAMES_MAX)
 
 
 def _strip_control_characters(text: str) -> str:
     """Remove terminal escape sequences and control characters, which aren't allowed in headers."""
     return "".join(character for character in _COLOR.sub("", text) if character.isprintable() or character == "\n")
-
-
-def truncate(text: str, limit: int) -> str:
-    return text if len(text) <= limit else f"{text[: limit - 1]}…"

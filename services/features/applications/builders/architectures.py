@@ -13,10 +13,12 @@ from typing import Final, NamedTuple
 
 from swarmbus.features.applications.detection.procfile import extract_shell_line
 from swarmbus.kit.errors import FailedPrecondition, Problem, reject
+from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.networking.engine_names import GLIBC_LABEL, normalize_architecture
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ContainerSpec, Platform, ServiceSpec
-from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.states import Availability
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
@@ -31,7 +33,6 @@ _INCLUDE_HINT: Final = (
     "{{context: ., x-include: [{}]}}"
 )
 _DRIVER: Final = "process"
-_LISTED_NODES_MAX: Final = 5
 
 
 class TargetArchitectures(NamedTuple):
@@ -78,15 +79,13 @@ def check_package_support(nodes: Sequence[Node], specs: Sequence[ServiceSpec]) -
     """Raise FailedPrecondition if a task could be assigned to a node that can't run an application's conda packages."""
     unable = (x for x in list_eligible_nodes(nodes, specs) if not has_capability(x, NodeCapability.APP_PACKAGES))
     if names := sorted(node.name for node in unable if _accepts_processes(node)):
-        more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
-        listed = ", ".join(names[:_LISTED_NODES_MAX])
-        error = FailedPrecondition(f"cannot deploy conda packages: these nodes have no glibc: {listed}{more}")
+        error = FailedPrecondition(f"cannot deploy conda packages: these nodes have no glibc: {format_names(names)}")
         error.add_note("exclude these nodes with a placement constraint")
         raise error
 
 
 def _accepts_processes(node: Node) -> bool:
-    is_active = node.status.state is not NodeState.DOWN and node.spec.availability is Availability.ACTIVE
+    is_active = is_node_up(node) and node.spec.availability is Availability.ACTIVE
     return is_active and _DRIVER in node.description.drivers
 
 

@@ -117,11 +117,6 @@ def list_tracked_files(directory: Path) -> set[str]:
     return set()
 
 
-def format_names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - REPORTED_MAX} more" if len(names) > REPORTED_MAX else ""
-    return ", ".join(names[:REPORTED_MAX]) + more
-
-
 def find_sqlite_databases(
     directory: Path, include: Sequence[str] = (), secret_files: Collection[Path] = ()
 ) -> list[str]:

@@ -8,8 +8,9 @@ from typing import Final, NamedTuple
 
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, BuildStatus
 from swarmbus.kit.errors import ResourceExhausted
+from swarmbus.kit.model.liveness import is_node_ready, is_node_up
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.states import Availability, NodeState, Role
+from swarmbus.kit.model.states import Availability, Role
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
@@ -47,9 +48,9 @@ def choose_node(candidates: Sequence[Candidate], needs: BuildNeeds) -> Assignmen
     for accepts, reason in _list_requirements(needs):
         if not (candidates := [each for each in candidates if accepts(each.node)]):
             return BuildStatus(unsupported=reason)
-    if not (ready := [each for each in candidates if each.node.status.state is not NodeState.DOWN]):
+    if not (ready := [each for each in candidates if is_node_up(each.node)]):
         return BuildStatus(unsupported=f"node {candidates[0].node.name} is down", is_temporary=True)
-    ready = [x if x.node.status.state is NodeState.READY else x._replace(available_bytes=None) for x in ready]
+    ready = [x if is_node_ready(x.node) else x._replace(available_bytes=None) for x in ready]
     wanted = needs.memory or MEMORY_MIN
     possible = [each for each in ready if each.is_busy or each.available_bytes is None or each.safe_bytes >= wanted]
     if not possible:

@@ -25,6 +25,7 @@ from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, host_script, join_remedies, suggest, swarmctl
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 
 SERVICES_MAX: Final = 8
@@ -112,7 +113,7 @@ class SettingsAdvice:
         self._hosts, self._url = list_hosts(addresses), format_site_url(addresses)
         self._app = shlex.quote(spec.annotations.labels.get(STACK_LABEL, "")) if is_app_process(spec) else ""
         self._offered, self._deploy = scope.offered, scope.format_deploy_command(self._app)
-        self._variables = dict(each.partition("=")[::2] for each in spec.task.container.env)
+        self._variables = parse_assignments(spec.task.container.env)
 
     def build_report(self) -> SettingsReport:
         texts = {
@@ -232,7 +233,7 @@ def judge_debug_page(spec: ServiceSpec, response: bytes) -> SettingsReport | Non
     elif b"EVALEX" in response:
         danger = f"{name} serves Werkzeug's debugger, so error pages show source code and a console to every visitor"
         fix = "remove debug=True, --debug, or FLASK_DEBUG from the application, and deploy again"
-        variables = dict(each.partition("=")[::2] for each in spec.task.container.env)
+        variables = parse_assignments(spec.task.container.env)
         if is_app_process(spec) and variables.get("FLASK_DEBUG", "").lower() not in {"", "0", "false", "no"}:
             fix = suggest("run ", swarmctl("env set", app, "FLASK_DEBUG=0"))
     else:

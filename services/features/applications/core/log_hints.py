@@ -22,6 +22,7 @@ from swarmbus.features.releases.interface.values import SEARCHED_LINES, HintScop
 from swarmbus.kit.model.attachments import Attachment, list_attachments
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_variables import (
     FIXED_PORT,
     LISTEN_ON_ALL,
@@ -118,7 +119,7 @@ class _Hints:
         self._spec = spec
         self._text = text
         self._app = spec.annotations.labels.get(STACK_LABEL, spec.annotations.name)
-        self._env = dict(each.partition("=")[::2] for each in spec.task.container.env)
+        self._env = parse_assignments(spec.task.container.env)
         self._deploy = scope.format_deploy_command(self._app)
         self._offered = scope.offered
         self._attached: dict[DatabaseKind, Attachment] = {}

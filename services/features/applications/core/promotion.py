@@ -13,6 +13,7 @@ from swarmbus.features.releases.interface.values import VERIFY_LABEL_PREFIX
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments, without_attachments
 from swarmbus.kit.model.networking.ingress import LABELS
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.app_domains import without_domains
@@ -62,7 +63,7 @@ def with_build(spec: ServiceSpec, build: ServiceSpec) -> ServiceSpec:
         spec.task.container, image=built.image, command=prefix_links(links, built.command), args=built.args
     )
     placement = replace(spec.task.placement, platforms=build.task.placement.platforms)
-    return replace(spec, task=replace(spec.task, container=container, placement=placement))
+    return replace_task(spec, container=container, placement=placement)
 
 
 def _add_process(name: str, build: Processes, current: Processes, app: str) -> ServiceSpec:

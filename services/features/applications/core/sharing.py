@@ -22,6 +22,7 @@ from swarmbus.kit.model.security.app_sharing import is_unconfined, with_shared_s
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import get_allowed_stack_patterns, matches_any_stack
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
@@ -98,7 +99,7 @@ def _find_host_dependencies(state: StoreState, old: ServiceSpec, new: Service) -
         return
     others = (each.endpoint for each in state.services.values() if each.id != new.id and each.endpoint)
     published = {str(port.published_port) for each in others for port in each.ports}
-    for name, value in dict(each.partition("=")[::2] for each in new.spec.task.container.env).items():
+    for name, value in parse_assignments(new.spec.task.container.env).items():
         # An HTTP URL is often only an allowed origin.
         if (url := _LOOPBACK_URL.match(value)) and (url[1] not in {"http", "https", "ws"} or url[2] in published):
             yield f"has the node's loopback address in {name}, which a confined process cannot reach"

@@ -121,7 +121,7 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
 
 
 async def _fetch_operator_stacks(context: Context) -> dict[str, tuple[str, ...]] | None:
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         return None
     users, now = await context.client.users.list(), context.clock.wall()
     return {each.name: each.stacks for each in users if each.role is UserRole.OPERATOR and each.ends_at > now}

@@ -23,6 +23,7 @@ from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_domains import PROXY_LABEL, is_in_maintenance, with_domains, without_domains
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes, describe_routing_entry
@@ -153,7 +154,7 @@ async def _change_domains(
         return is_changed
     if values:
         note(f"updated {', '.join(values)}")
-    environment = dict(each.partition("=")[::2] for each in site.spec.task.container.env)
+    environment = parse_assignments(site.spec.task.container.env)
     own = {name: value for name, value in environment.items() if name not in derivations and is_address_variable(name)}
     for line in _list_variable_hints(app, own, domains if add else (), remove):
         note(line)

@@ -124,7 +124,7 @@ async def _record_deferred_changes(deployment: Deployment, app: str, old: AppVar
     context = deployment.context
     current = find_current_release(await context.client.releases.list(app))
     if current is not None and current.state is ReleaseState.SUCCEEDED:
-        previous = invert_changes(old, changes, is_admin=await context.get_role() is UserRole.ADMIN)
+        previous = invert_changes(old, changes, is_admin=await context.is_admin())
         await deployment.release(
             ReleasePlan(stack=app, source=_format_source(changes), is_app=True, previous_variables=previous)
         )

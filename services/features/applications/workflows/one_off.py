@@ -15,11 +15,11 @@ from swarmbus.features.applications.core.one_off_spec import build_one_off_comma
 from swarmbus.features.applications.detection.procfile import WEB
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.security.app_sharing import format_share_command, is_unconfined
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
@@ -62,7 +62,7 @@ async def plan_one_off_task(context: Context, app: str, source: Service) -> Serv
     has_mounts = bool(source.spec.task.container.mounts)
     volumes = await list_local_volumes(client) if has_mounts else ()
     tasks = await client.services.tasks(source.id) if has_mounts else ()
-    running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
+    running = (each for each in tasks if is_task_serving(each))
     name = f"{app}_run-{SystemIds().new('run')[:8]}"[:NAME_LENGTH_MAX].rstrip("_-")
     return build_one_off_spec(source, name, volumes, [each.node_id for each in running if each.node_id])
 

@@ -15,7 +15,6 @@ from swarmbus.features.releases.interface.deploying import (
 from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, find_current_release
 from swarmbus.kit.errors import Conflict, FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas, with_replica_range
@@ -36,7 +35,7 @@ async def change_settings(
     entries in ``unapproved`` are derived from an operator's values, so they stay unapproved even for an admin.
     """
     context = deployment.context
-    is_admin = await context.get_role() is UserRole.ADMIN
+    is_admin = await context.is_admin()
     await check_not_deploying(context, app)
     processes = await list_lasting_processes(context, app)
     old = await variables_record.fetch_variables(context.client, app)

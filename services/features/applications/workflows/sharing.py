@@ -24,7 +24,6 @@ from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.objects import Network, Service
 from swarmbus.kit.model.security.app_sharing import format_share_command, is_unconfined
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import DriverConfig, Global, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
@@ -53,7 +52,7 @@ async def share_app(deployment: Deployment, app: str) -> bool:
     Raises FailedPrecondition, before any change, if operators can't have one of the services.
     """
     context, client = deployment.context, deployment.context.client
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         raise PermissionDenied(f"only admins can share an application: ask an admin to run {format_share_command(app)}")
     context.output.on_interrupt = "interrupted: no service was changed"
     services = [each for each in await list_stack_services(context, app) if classify_system_task(each.spec) is None]

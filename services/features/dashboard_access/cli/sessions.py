@@ -6,7 +6,7 @@ import argparse
 import re
 
 from swarmbus.cli.formatting.json_view import to_json
-from swarmbus.cli.formatting.output import SafeText, format_count, has_color
+from swarmbus.cli.formatting.output import SafeText, has_color
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
@@ -20,6 +20,7 @@ from swarmbus.features.dashboard_access.workflows.published_url import find_publ
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.security.sign_ins import LINK_TTL_S
 from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.text import format_count
 from swarmbus.operations.context import fetch_cluster_time
 
 _ORIGIN = re.compile(

@@ -40,7 +40,6 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.operations.admin_only import fetch_admin_only
@@ -57,7 +56,7 @@ _KEEPS_TRYING: Final = (
 
 
 async def require_admin(context: Context) -> None:
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         raise PermissionDenied("only admins can publish or unpublish the dashboard")
 
 

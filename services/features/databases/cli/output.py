@@ -13,8 +13,8 @@ from swarmbus.features.databases.core.replication import Replication, Survival, 
 from swarmbus.features.databases.core.specs import get_address
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus, is_archive_with_only_copy
-from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax.time_format import format_age, format_size, format_time_ago, format_timestamp
+from swarmbus.kit.model.text import format_count
 
 HEADER: Final = ("NAME", "ENGINE", "NODE", "STATE", "SIZE", "RESTORABLE", "BACKUPS")
 _STYLES: Final = {DatabaseState.READY: TextStyle.PLAIN, DatabaseState.UNAVAILABLE: TextStyle.BAD}

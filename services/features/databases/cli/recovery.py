@@ -12,7 +12,6 @@ from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import IO, Final
 
-from swarmbus.cli.formatting.output import format_count
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
@@ -29,6 +28,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.runtime.files import sync_directory
 
 STREAM: Final = "-"

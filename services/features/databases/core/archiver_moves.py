@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import with_desired_state
 from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, next_spec_version
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.archive_schedule import DAY_S
@@ -32,6 +32,7 @@ from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.task_contract import ARCHIVE_FACT
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState, TaskState

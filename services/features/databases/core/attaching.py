@@ -35,6 +35,7 @@ from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.networking.network_drivers import OVERLAY_REQUIREMENTS
 from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
 from swarmbus.kit.model.specs import FileTarget, NetworkAttachmentConfig, SecretReference, ServiceSpec
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.validation.secret_variables import allow_secret_variables
 from swarmbus.kit.model.workloads.app_variables import is_app_process, without_app_variables
 
@@ -284,7 +285,7 @@ def _copy_attachment(spec: ServiceSpec, link: Attachment, current: ServiceSpec |
                 "`swarmctl db ls` lists the databases that you can use, and `swarmctl db detach` detaches one"
             )
         raise error
-    values = dict(entry.partition("=")[::2] for entry in reversed(current.task.container.env))
+    values = parse_assignments(reversed(current.task.container.env))
     variables = {name: values[name] for name in old.variables if name in values}
     network = old.network if any(each.target == old.network for each in current.task.networks) else ""
     return add_attachment(spec, replace(link, templates=old.templates), variables, secret, network)

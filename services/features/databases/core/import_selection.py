@@ -14,6 +14,7 @@ from swarmbus.features.databases.core import dump_script
 from swarmbus.features.databases.core.dump_script import Kind, Statement, TableName
 from swarmbus.features.databases.core.import_source import SourceCatalog
 from swarmbus.features.databases.task_contract import ImportOptions
+from swarmbus.kit.model import text
 
 _NAMES_MAX: Final = 10
 _RELATION_TYPES: Final = frozenset({"TABLE", "VIEW", "MATERIALIZED VIEW", "FOREIGN TABLE"})
@@ -137,6 +138,4 @@ def _identify(statement: Statement) -> Exclusion:
 
 
 def format_names(names: Iterable[str]) -> str:
-    ordered = sorted(set(names))
-    others = f", and {len(ordered) - _NAMES_MAX} more" if len(ordered) > _NAMES_MAX else ""
-    return ", ".join(ordered[:_NAMES_MAX]) + others
+    return text.format_names(sorted(set(names)), _NAMES_MAX)

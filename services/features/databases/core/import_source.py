@@ -10,6 +10,7 @@ from urllib.parse import unquote, urlsplit
 from swarmbus.features.databases.core.dump_script import Setting, TableName
 from swarmbus.features.databases.task_contract import ImportedTable
 from swarmbus.kit.errors import DataLoss, InvalidArgument
+from swarmbus.kit.model.text import format_names
 
 URL_PREFIXES: Final = (b"postgres://", b"postgresql://")
 _PARAMETERS: Final = {
@@ -166,6 +167,5 @@ def compare_row_counts(source: Mapping[TableName, int], copy: Mapping[TableName,
         if source.get(name) != copy.get(name)
     ]
     if differences:
-        others = f", and {len(differences) - 5} more" if len(differences) > 5 else ""
-        raise DataLoss(f"the row counts differ: {', '.join(differences[:5])}{others}")
+        raise DataLoss(f"the row counts differ: {format_names(differences)}")
     return tuple(ImportedTable(name=".".join(name), rows=rows) for name, rows in sorted(copy.items()))

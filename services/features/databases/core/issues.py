@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.local_volumes.protection import VolumeOwner
-from swarmbus.dispatcher.core.planning.control_loop import is_node_up
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.archiver_moves import find_archive_issues, suggest_archive_recovery
 from swarmbus.features.databases.core.lost_data import is_data_lost, suggest_replacement
@@ -23,6 +22,7 @@ from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import MEMBERS, Database, Engine, Operation
 from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.paused_activities import Activity, is_paused
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob

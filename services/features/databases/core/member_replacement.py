@@ -24,12 +24,13 @@ from swarmbus.dispatcher.core.local_volumes.affinity import get_or_build_copy, i
 from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.scheduler.site_avoidance import list_avoided_nodes
-from swarmbus.dispatcher.core.tasks.lifecycle import has_run, is_task_active, is_task_running
+from swarmbus.dispatcher.core.tasks.lifecycle import has_run
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.service_keys import ORIGIN
 from swarmbus.features.databases.records import MEMBERS, Database
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_running
 from swarmbus.kit.model.objects import LocalVolume, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState
@@ -168,7 +169,7 @@ def _list_running(view: StoreView, server: Service, slot: int) -> list[Task]:
     for task in view.tasks_of_service(server.id).values():
         node = None if task.node_id is None else view.nodes.get(task.node_id)
         template = view.spec(server.id, task.spec_version)
-        if task.slot != slot or node is None or template is None or node.status.state is not NodeState.READY:
+        if task.slot != slot or node is None or template is None or not is_node_ready(node):
             continue
         if is_task_running(task) and get_lease_scope(template.task) == get_lease_scope(server.spec.task):
             found.append(task)

@@ -9,11 +9,12 @@ from swarmbus.features.databases.records import MEMBERS, Database
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import Availability, NodeState, Role
+from swarmbus.kit.model.states import Availability, Role
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.constraints import (
@@ -40,7 +41,7 @@ def can_run_database(node: Node, database: Database, architectures: Sequence[str
     """Return whether a node can take a new archiver of a database. The server's constraints don't apply to it."""
     capabilities = CAPABILITIES.read(node)
     return (
-        node.status.state is NodeState.READY
+        is_node_ready(node)
         and node.spec.availability is Availability.ACTIVE
         and "process" in node.description.drivers
         and NodeCapability.RUNTIMES in capabilities
@@ -61,7 +62,7 @@ def check_high_availability(nodes: Iterable[Node], database: Database, architect
     current = sorted((each for each in nodes if each.backed_up_at is None), key=lambda each: (each.name, each.id))
     managers = [each for each in current if each.role is Role.MANAGER]
     if (missing := MANAGERS_MIN - len(managers)) > 0:
-        workers = [each for each in current if each.role is not Role.MANAGER and each.status.state is NodeState.READY]
+        workers = [each for each in current if each.role is not Role.MANAGER and is_node_ready(each)]
         workers = [each for each in workers if not get_site(each)]
         steps = [f"run `swarmctl node promote {_join_names(workers[:missing], ' ')}`"] if workers else []
         if missing > len(workers):

@@ -22,6 +22,7 @@ from swarmbus.features.databases.records import MEMBERS
 from swarmbus.features.databases.task_contract import ROLE_FACT, STANDBYS_FACT, UNPROTECTED_FACT, MemberRole, Standby
 from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState, Reachability, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
@@ -214,7 +215,7 @@ def _judge_survival(
         if task.desired_state is not TaskState.RUNNING:
             return Survival.NO, f"member {task.slot} is stopping"
     for node in (seen.nodes[each] for each in sorted(node_ids)):
-        if node.status.state is not NodeState.READY:
+        if not is_node_ready(node):
             return Survival.UNKNOWN, f"node {node.name or node.id} is not connected"
     if not all(each.is_synchronous and each.role is MemberState.STANDBY for each in standbys):
         return Survival.UNKNOWN, "a member has no current status report"

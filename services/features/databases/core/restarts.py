@@ -14,12 +14,9 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue, get_service_issue_key
 from swarmbus.dispatcher.core.health.remedies import format_logs_command
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    exited_on_its_own,
-    get_task_finish_time,
-    is_in_future,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import exited_on_its_own, is_in_future
 from swarmbus.features.databases.task_contract import CRASHES_FACT
+from swarmbus.kit.model.liveness import get_task_finish_time
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.issues import Issue

@@ -16,6 +16,7 @@ from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import APP_ROLE, Database, Engine
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.spec_edits import replace_container, replace_labels
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.canary import is_update_held
@@ -51,7 +52,7 @@ def with_next_password(server: ServiceSpec, password_hash: str) -> ServiceSpec:
     if password_hash:
         versions.append(get_version_id(password_hash))
     labels = {**server.annotations.labels, RELOADED_SECRET_LABEL: " ".join(versions[-_VERSIONS_MAX:])}
-    return with_definition(replace(server, annotations=replace(server.annotations, labels=labels)), database)
+    return with_definition(replace_labels(server, labels), database)
 
 
 def with_alternating_login(spec: ServiceSpec, database: Database) -> ServiceSpec:
@@ -91,7 +92,7 @@ def with_alternating_login(spec: ServiceSpec, database: Database) -> ServiceSpec
         )
         error.add_note(f"or run `swarmctl secret rotate {secret}`, which restarts the database")
         raise error
-    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, env=env)))
+    return replace_container(spec, env=env)
 
 
 def has_switched(service: Service, tasks: Iterable[Task], name: str, password_id: str) -> bool:

@@ -65,6 +65,7 @@ from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId
 from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL, format_retained_label
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import DependencyCondition, FailureAction, MountType
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_volume_base_name
@@ -340,7 +341,7 @@ def build_archive_inspection_spec(
         mounts=(replace(_build_mount(volume, "/archive"), read_only=True),),
         secrets=(),
     )
-    return replace(spec, task=replace(spec.task, container=container, placement=specs.Placement()))
+    return replace_task(spec, container=container, placement=specs.Placement())
 
 
 def build_archiver_spec(
@@ -393,7 +394,7 @@ def with_moved_archive(
         env=tuple(after if each == before else each for each in container.env),
         mounts=tuple(replace(each, source=new) if each.source == old else each for each in container.mounts),
     )
-    spec = with_archiver_held(replace(spec, task=replace(spec.task, container=container)), is_held=False)
+    spec = with_archiver_held(replace_task(spec, container=container), is_held=False)
     return spec if avoided_node_id is None else _with_first_node(spec, f"node.id!={avoided_node_id}")
 
 

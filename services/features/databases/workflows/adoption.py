@@ -45,7 +45,7 @@ class Adoption(operations.Prepared, frozen=True, kw_only=True):
 
 async def adopt_volume(context: Context, volume: str, name: str, engine: str, stack: str, *, confine: bool) -> None:
     """Start a database with the data and the archive of an instance that belongs to none. Raises a SwarmError."""
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         raise PermissionDenied("only admins can adopt a volume: ask an admin")
     await operations.check_idle(context, name)
     new = await lifecycle.new_database(context, name, *parse_engine(engine), stack=stack)

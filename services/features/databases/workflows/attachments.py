@@ -25,7 +25,6 @@ from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.attachments import Attachment, AttachmentRequest, parse_requests
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import SHARED_LABEL, get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import VariableChanges, is_app_process
@@ -204,7 +203,7 @@ async def _change_requests(
     deployment: Deployment | None,
 ) -> bool:
     """Store the changes to a stack's requests if the cluster would accept their result, and then release them."""
-    note, is_admin = context.output.print_to_stderr, await context.get_role() is UserRole.ADMIN
+    note, is_admin = context.output.print_to_stderr, await context.is_admin()
     before = await fetch_variables(context.client, stack)
     changes = find_changes(before)
     stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))

@@ -20,7 +20,6 @@ from swarmbus.features.databases.runtimes.requirements import resolve_engine
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks, name_stored_lock
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.operations.context import Context
 from swarmbus.operations.packages.downloads import CONDA_HINT
@@ -87,7 +86,7 @@ async def reset_locks(
 
 async def _check_role(context: Context, is_dry_run: bool) -> None:
     """Fail before the slow steps. The gateway enforces this."""
-    if not is_dry_run and await context.get_role() is not UserRole.ADMIN:
+    if not is_dry_run and not await context.is_admin():
         raise PermissionDenied("only admins can choose the packages of the engines: ask an admin")
 
 

@@ -53,14 +53,15 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_up, is_task_serving
 from swarmbus.kit.model.networking.network_drivers import choose_stack_network_driver, is_overlay
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
 from swarmbus.kit.model.objects import Network, Secret, Service, Task, get_stack_name
 from swarmbus.kit.model.port_protections import list_removed_protections
-from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.spec_edits import replace_labels, replace_task
 from swarmbus.kit.model.specs import Replicated, SecretSpec, ServiceSpec
-from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
+from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.progress import IDLE_S, Progress, Stage
 from swarmbus.kit.model.status.volume_availability import (
@@ -368,7 +369,7 @@ async def _check_change(
         raise FailedPrecondition(f"database {name} is partly removed: run `swarmctl db rm {name}` to finish")
     if current is not None and (current.engine, current.stack) != (database.engine, database.stack):
         raise FailedPrecondition(f"cannot change the engine or the stack of database {name}")
-    if database.remote_backup != (current and current.remote_backup) and await context.get_role() is not UserRole.ADMIN:
+    if database.remote_backup != (current and current.remote_backup) and not await context.is_admin():
         raise PermissionDenied("only admins can choose where backups are stored: ask an admin")
     volumes = {*definitions.list_instance_volumes(database.instance), definitions.get_source_volume(origin)}
     for service in await context.client.services.list():
@@ -515,11 +516,11 @@ async def store_service(client: Client, stored: Service | None, spec: ServiceSpe
     if stored is None:
         await client.services.create(spec)
         return True
-    spec = replace(spec, task=replace(spec.task, force_update=stored.spec.task.force_update))
+    spec = replace_task(spec, force_update=stored.spec.task.force_update)
     has_same_data = definitions.list_mounted_volumes(stored.spec)[:1] == definitions.list_mounted_volumes(spec)[:1]
     if has_same_data and (versions := stored.spec.annotations.labels.get(RELOADED_SECRET_LABEL)):
         labels = {**spec.annotations.labels, RELOADED_SECRET_LABEL: versions}
-        spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
+        spec = replace_labels(spec, labels)
     # Storing the same spec resumes the update of members that a failure has paused.
     is_paused = stored.update_status is not None and stored.update_status.state is UpdateState.PAUSED
     if spec != stored.spec or is_paused:
@@ -555,7 +556,7 @@ async def wait_until_stopped(context: Context, name: str) -> None:
     if (service := await find_service(context.client, name)) is None:
         return
     async for _ in Poll(context.clock, STOP_WAIT_S, POLL_S):
-        up = {each.id for each in await context.list_nodes() if each.status.state is not NodeState.DOWN}
+        up = {each.id for each in await context.list_nodes() if is_node_up(each)}
         tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
         if all(each.status.state.terminal or each.node_id not in up for each in tasks):
             return
@@ -710,9 +711,9 @@ async def find_server_task(context: Context, database: Database) -> Task:
 
 async def list_members(context: Context, database: Database) -> list[Task]:
     """Return the server's healthy tasks on nodes that are up."""
-    up = {each.id for each in await context.list_nodes() if each.status.state is not NodeState.DOWN}
+    up = {each.id for each in await context.list_nodes() if is_node_up(each)}
     tasks = await context.client.services.tasks(database.name)
-    return [x for x in tasks if x.status.state is x.desired_state is TaskState.RUNNING and x.node_id in up]
+    return [x for x in tasks if is_task_serving(x) and x.node_id in up]
 
 
 async def _select_primary(context: Context, database: Database, members: Sequence[Task]) -> Task | None:
@@ -748,7 +749,7 @@ async def _find_running_task(context: Context, database: Database, service: Serv
     if service is None:
         raise FailedPrecondition(f"database {database.name} is incomplete: run `swarmctl db update {database.name}`")
     for task in await context.client.tasks.list(Filters(service_ids=(service.id,))):
-        if task.status.state is task.desired_state is TaskState.RUNNING:
+        if is_task_serving(task):
             return task
     raise FailedPrecondition(f"{service.name} is not running: run `swarmctl why {service.name}`")
 

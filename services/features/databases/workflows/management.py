@@ -29,7 +29,7 @@ from swarmbus.features.databases.workflows.status import DatabaseStatus, fetch_s
 from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, reject
 from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.status.health_summary import format_count
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow

@@ -17,7 +17,6 @@ from swarmbus.features.databases.records import Database, Engine, Origin
 from swarmbus.features.databases.workflows import lifecycle, remote_backup
 from swarmbus.features.databases.workflows.runtimes import Images, choose_runtimes, ensure_runtime_image, reuse_images
 from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.stored_operations import StoredOperation, encode_value
 from swarmbus.kit.model.value import Value
@@ -62,7 +61,7 @@ async def upload_job_image(context: Context, database: Database, *, is_required:
     has_job = is_permanent and (database.remote_backup is not None or database.engine is Engine.VALKEY)
     with reuse_images({}, may_download=True) as images:
         try:
-            if has_job and await context.get_role() is UserRole.ADMIN:
+            if has_job and await context.is_admin():
                 await remote_backup.upload_job_runtime(context, database)
         except SwarmError:
             if is_required:  # An existing job can keep its image, and `apply_backups` warns about that.

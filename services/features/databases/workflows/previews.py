@@ -13,8 +13,8 @@ from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore, restore_sources
 from swarmbus.features.databases.workflows.status import DatabaseStatus
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
-from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.text import format_count
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 

@@ -34,6 +34,7 @@ from swarmbus.features.databases.workflows.runtimes import reuse_images
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, SwarmError
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, Service
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Resources, ServiceSpec
 from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME
@@ -256,7 +257,7 @@ class _Recovery:
         resources = self.saved.server.spec.task.resources
         if self.saved.database.is_stopped:  # No node has set memory aside for it.
             resources = replace(resources, reservations=Resources())
-        spec = replace(spec, task=replace(spec.task, resources=resources))
+        spec = replace_task(spec, resources=resources)
         # A restore drops the origin, so the service starts only with the second write.
         await self._recreate_service(
             self.saved.server, specs.build_server_spec(replace(database, is_stopped=True), self.references)

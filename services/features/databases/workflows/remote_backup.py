@@ -55,9 +55,10 @@ from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
-from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.backup_messages import parse_conflicting_snapshot
@@ -65,6 +66,7 @@ from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.polling import Poll
@@ -127,7 +129,7 @@ def parse_restore_time(text: str, now: float) -> float:
 
 async def check_remote_backup(context: Context, remote: RemoteBackup, path: str = "--backup-to") -> None:
     """Raise a SwarmError if the user can't use a destination. Call this before anything is created."""
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         raise PermissionDenied("only admins can use a remote backup destination: ask an admin")
     try:
         destinations.parse_destination(remote.to, path)
@@ -185,7 +187,7 @@ async def apply_backups(context: Context, database: Database, lost: Sequence[Ser
     database = await lifecycle.get_database(context, database.name)
     if database.is_preview or await is_expiring(context, database):
         return
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         if database.engine is Engine.VALKEY and database.remote_backup is None and not database.is_stopped:
             report_warning(
                 context,
@@ -213,7 +215,7 @@ async def apply_backups(context: Context, database: Database, lost: Sequence[Ser
 async def remove_backups(context: Context, name: str) -> None:
     """Remove the backup job of a database. Its snapshots remain."""
     for job in list_jobs(await context.client.services.list(), name):
-        if await context.get_role() is not UserRole.ADMIN:
+        if not await context.is_admin():
             report_warning(context, f"the backup job remains: ask an admin to run `swarmctl service rm {job.name}`")
             continue
         with suppress(NotFound):
@@ -298,7 +300,7 @@ async def back_up_everywhere(context: Context, database: Database) -> bool:
 
 async def _is_rehearsal(context: Context) -> bool:
     """Return whether no job may run, because the original cluster still writes to the same repositories."""
-    is_admin = await context.get_role() is UserRole.ADMIN
+    is_admin = await context.is_admin()
     return is_admin and is_paused(await context.client.clusters.get(), Activity.BACKUPS)
 
 
@@ -367,7 +369,7 @@ async def find_copies(
     A promotion leaves snapshots under the former name, and can give Valkey's job another node's store. With
     ``only_latest``, those are read only if the current job has no snapshot of the instance.
     """
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         return {}
     volume, found = get_backed_up_volume(database), dict[RemoteCopy, Repository]()
     await wait_for_backup(context, database)
@@ -599,13 +601,13 @@ async def move_job(context: Context, database: Database, lost_volume: str) -> No
 
 async def cancel_download(context: Context, volume: str) -> None:
     """Remove the job that downloads a volume, if an interrupted command has left one."""
-    if await context.get_role() is UserRole.ADMIN:
+    if await context.is_admin():
         await system_services.cancel_moves_and_restores(context, VolumeKey(engine="", name=volume))
 
 
 async def remove_download(context: Context, volume: str) -> None:
     """Remove a downloaded archive and its job, if they exist."""
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         return
     await cancel_download(context, volume)
     for copy in await restore.list_reported_volume_copies(context, VolumeKey(engine="", name=volume)):
@@ -615,7 +617,7 @@ async def remove_download(context: Context, volume: str) -> None:
 
 async def _find_job(context: Context, database: Database, *, is_cluster: bool = False) -> Service | None:
     """Return the own job or the cluster job of a database's current instance, if the user may run it."""
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         return None
     known = list_jobs(await context.client.services.list(), database.name, is_cluster=is_cluster)
     return next((each for each in reversed(known) if _get_copied_volume(each) == get_backed_up_volume(database)), None)
@@ -693,19 +695,19 @@ def _build_job(name: str, database: str, tags: CopyTags) -> ServiceSpec:
 
 def _update_job(spec: ServiceSpec, hooks: BackupOptions, tags: CopyTags, image: str) -> ServiceSpec:
     """Return a job with other hooks and tags. It keeps the time since which its instance has served the name."""
-    kind, variables = classify_system_task(spec), dict(each.partition("=")[::2] for each in spec.task.container.env)
+    kind, variables = classify_system_task(spec), parse_assignments(spec.task.container.env)
     assert kind is not None, "the caller found the job by its kind"
     stored = _read_tags(spec) or tags
     variables[records.EXTRA_TAGS] = ",".join(
         replace(tags, since=stored.since, first_volume=stored.first_volume).format()
     )
     container = replace(spec.task.container, image=image, env=tuple(map("=".join, variables.items())))
-    tagged = update_declaration(spec, replace(spec, task=replace(spec.task, container=container)), kind)
+    tagged = update_declaration(spec, replace_task(spec, container=container), kind)
     return jobs.apply_backup_options(tagged, hooks, None, ())
 
 
 def _read_tags(job: ServiceSpec) -> CopyTags | None:
-    variables = dict(each.partition("=")[::2] for each in job.task.container.env)
+    variables = parse_assignments(job.task.container.env)
     return parse_copy_tags(variables.get(records.EXTRA_TAGS, "").split(","))
 
 
@@ -723,7 +725,7 @@ async def _choose_valkey_destination(context: Context, database: Database, known
     usable = [
         each
         for each in await context.client.nodes.list()
-        if each.status.state is NodeState.READY
+        if is_node_ready(each)
         and each.spec.availability is Availability.ACTIVE
         and "process" in each.description.drivers
     ]

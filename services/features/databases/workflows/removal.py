@@ -35,10 +35,11 @@ from swarmbus.kit.errors import (
     PermissionDenied,
 )
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Network, Secret, Service
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
-from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.volume_availability import get_node_display_name
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.stored_operations import OperationScope
@@ -208,9 +209,7 @@ def _mark_removed(spec: ServiceSpec, database: Database) -> ServiceSpec:
     if definitions.parse_database(spec).instance != database.instance:
         raise FailedPrecondition(f"database {database.name} has just been replaced: check it, and try again")
     spec = _release(spec)
-    return replace(
-        spec, annotations=replace(spec.annotations, labels={**spec.annotations.labels, REMOVING_LABEL: "true"})
-    )
+    return add_labels(spec, {REMOVING_LABEL: "true"})
 
 
 def _release(spec: ServiceSpec) -> ServiceSpec:
@@ -234,7 +233,7 @@ async def remove_volume(context: Context, name: str) -> None:
     await remove_volume_readers(context, name)
     key = VolumeKey(engine="", name=name)
     nodes = {each.id: each for each in await context.list_nodes()}
-    ready = {each.id for each in nodes.values() if each.status.state is NodeState.READY}
+    ready = {each.id for each in nodes.values() if is_node_ready(each)}
     # Removing the record of an unreported volume would leave its files on the node.
     async for _ in Poll(context.clock, REPORT_WAIT_S, lifecycle.POLL_S):
         if all(x.volume.held.made_at or x.volume.node_id not in ready for x in await list_volume_copies(context, key)):

@@ -47,13 +47,13 @@ from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import NetworkSpec, SecretSpec, ServiceSpec
-from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
     can_mount_volume,
     get_volume_key,
     get_volume_reference_names,
 )
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
@@ -507,7 +507,7 @@ async def _apply_steps(
             stored[name] = await _apply_step(context, step)
     for database in awaited:
         await lifecycle.wait_until_ready(context, stored.get(database.name, database))
-    is_admin = await context.get_role() is UserRole.ADMIN
+    is_admin = await context.is_admin()
     for step in steps:
         if step.is_write:
             is_new = step.old is None or step.converts

@@ -32,8 +32,8 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.messages.volumes import BACKUP_UNREACHABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_node_ready, is_task_serving
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.volume_availability import describe_unavailability, get_node_display_name
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
@@ -265,9 +265,9 @@ def _get_state(
     if any(each.is_unavailable and each.object_id == server.id for each in issues):
         return DatabaseState.UNAVAILABLE
     for task in cluster.tasks:
-        if task.service_id == server.id and task.status.state is task.desired_state is TaskState.RUNNING:
+        if task.service_id == server.id and is_task_serving(task):
             node = cluster.nodes.get(task.node_id) if task.node_id else None
-            is_up = node is not None and node.status.state is NodeState.READY
+            is_up = is_node_ready(node)
             return DatabaseState.READY if is_up else DatabaseState.UNAVAILABLE
     is_filling = ORIGIN.is_set(server.spec) and definitions.find_source_mount(server.spec)
     return DatabaseState.RESTORING if is_filling else DatabaseState.STARTING

@@ -30,8 +30,9 @@ from swarmbus.features.databases.workflows.differences import print_differences
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError, reject
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import LogStream, TaskState
+from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 
@@ -74,7 +75,7 @@ async def dump_service(context: Context, ref: str, *, user: str, database: str) 
     """Yield a dump of a PostgreSQL service, from the pg_dump in its own task. Raises a SwarmError if it is incomplete."""
     service = await context.client.services.get(ref)
     tasks = await context.client.services.tasks(service.id)
-    running = [each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING]
+    running = [each for each in tasks if is_task_serving(each)]
     if len(running) != 1:
         error = FailedPrecondition(
             f"cannot import from {service.name}: it has {len(running)} running tasks, instead of one"

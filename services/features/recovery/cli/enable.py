@@ -21,7 +21,6 @@ from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows.report import ENABLE_COMMAND, fetch_report
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.syntax.time_format import format_time_ago, format_timestamp
 
 _HEADLINES: Final[dict[str, str]] = {
@@ -115,7 +114,7 @@ def _to_json(entry: BackedUpItem | BackupGap) -> dict[str, object]:
 async def _fetch_destination(context: Context) -> str:
     from swarmbus.features.recovery.workflows.settings import fetch_settings  # noqa: PLC0415 - slow to import
 
-    settings = await fetch_settings(context) if await context.get_role() is UserRole.ADMIN else None
+    settings = await fetch_settings(context) if await context.is_admin() else None
     return "" if settings is None else settings.to
 
 

@@ -35,7 +35,6 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import ANY, get_routed_hostnames
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.published_addresses import choose_node, list_published_addresses
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
 from swarmbus.kit.model.value import Value
@@ -72,7 +71,7 @@ class RecoverCommand:
         )
 
     async def run(self, context: Context, flags: argparse.Namespace) -> None:
-        if await context.get_role() is not UserRole.ADMIN:
+        if not await context.is_admin():
             raise PermissionDenied("only admins can recover a cluster")
         context.output.on_interrupt = "interrupted: run the same command again to resume"
         await self._store_kit(context)

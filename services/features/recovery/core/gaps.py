@@ -9,12 +9,11 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     find_tasks_using_volume,
     is_pinning_enabled,
 )
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.recovery.messages import BackupGap
 from swarmbus.features.volume_backups.core.status import format_volume_reference
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.restored_services import belongs_to_command
-from swarmbus.kit.model.specs import Mount
+from swarmbus.kit.model.specs import Mount, is_global
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, is_stored_on_node

@@ -28,7 +28,6 @@ from swarmbus.dispatcher.core.control.backup import split_into_batches
 from swarmbus.dispatcher.core.local_volumes.affinity import build_unknown_node
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
-from swarmbus.dispatcher.core.tasks.lifecycle import is_job
 from swarmbus.dispatcher.core.tasks.started_versions import STARTED_VERSIONS, compute_fingerprint
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
 from swarmbus.features.recovery.core.plan_holds import (
@@ -76,7 +75,8 @@ from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.tokens import compute_root_ca_digest
 from swarmbus.kit.model.security.users import KIND as USER_KIND
 from swarmbus.kit.model.security.users import is_user_resource
-from swarmbus.kit.model.specs import Mount, ServiceSpec
+from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.specs import Mount, ServiceSpec, is_job
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import (
@@ -348,9 +348,7 @@ class _Planner:
             container = spec.task.container
             secrets = tuple(replace(each, secret_id=SecretId(resolve(each.secret_id))) for each in container.secrets)
             configs = tuple(replace(each, config_id=ConfigId(resolve(each.config_id))) for each in container.configs)
-            return replace(
-                spec, task=replace(spec.task, container=replace(container, secrets=secrets, configs=configs))
-            )
+            return replace_task(spec, container=replace(container, secrets=secrets, configs=configs))
 
         return change_specs(service, relink)
 
@@ -538,4 +536,4 @@ def _require_directories(spec: ServiceSpec) -> ServiceSpec:
     mounts = tuple(
         replace(each, create_mountpoint=False) if _is_data_directory(each) else each for each in container.mounts
     )
-    return replace(spec, task=replace(spec.task, container=replace(container, mounts=mounts)))
+    return replace_task(spec, container=replace(container, mounts=mounts))

@@ -19,10 +19,9 @@ from swarmbus.dispatcher.core.control.adapted_services import (
     format_scale_command,
     with_placement,
 )
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global, is_job
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
+from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import DependencyCondition, MountType, RestartCondition, TaskState
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import recognize_database

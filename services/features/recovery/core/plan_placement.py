@@ -17,7 +17,6 @@ from swarmbus.dispatcher.core.control.adapted_services import (
 )
 from swarmbus.dispatcher.core.control.backup import list_volume_slots
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_schedulable
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global, is_job
 from swarmbus.features.volume_backups.core.data_items import DataItem
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.host_usage import DiskUsage, NodeUsage
@@ -27,7 +26,8 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
-from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.specs import Replicated, ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.disk_space import FULL_BYTES, FULL_FRACTION
 from swarmbus.kit.model.status.remedy import suggest
@@ -272,6 +272,6 @@ def _scale_reservation(service: Service, field: str, percentage: int, minimum: i
         resources = spec.task.resources
         amount = getattr(resources.reservations, field)
         reserved = replace(resources.reservations, **{field: amount and max(minimum, amount * percentage // 100)})
-        return replace(spec, task=replace(spec.task, resources=replace(resources, reservations=reserved)))
+        return replace_task(spec, resources=replace(resources, reservations=reserved))
 
     return change_specs(service, scale)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.rules_part import get_system_task_rules
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_job
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, needs_new_version, next_spec_version
 from swarmbus.features.recovery.core.settings import find_resource, find_settings, plan_jobs, read_destination
 from swarmbus.features.recovery.core.store_service import build_store_service, is_store_service
@@ -20,7 +20,7 @@ from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_sam
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import JobStatus, Resource, Service
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, is_job
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 

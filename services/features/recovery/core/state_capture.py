@@ -20,6 +20,7 @@ from swarmbus.features.recovery.records import RECOVERY_KIND, SETTINGS_NAME, Sta
 from swarmbus.features.volume_backups.core.cluster_jobs import list_overrides
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.model.ids import ClusterId
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import (
     Cluster,
     LocalVolume,
@@ -33,7 +34,7 @@ from swarmbus.kit.model.objects import (
     Volume,
 )
 from swarmbus.kit.model.security.users import decode_user, is_user_resource
-from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
+from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob, is_job
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, parse_registry_host
 from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN
@@ -168,7 +169,7 @@ def _select_lasting_fields(obj: Object, recurring: Container[str]) -> object:
 def _find_unavailable_services(view: StoreView, now: float) -> Iterator[str]:
     for service_id in sorted(view.services):
         spec, tasks = view.services[service_id].spec, view.tasks_of_service(service_id).values()
-        if isinstance(spec.mode, ReplicatedJob | GlobalJob) or any(_is_working(each, now) for each in tasks):
+        if is_job(spec) or any(_is_working(each, now) for each in tasks):
             continue
         is_wanted = any(x.desired_state <= TaskState.RUNNING or x.status.error for x in tasks)
         if is_wanted and not is_system_service(spec):
@@ -177,4 +178,4 @@ def _find_unavailable_services(view: StoreView, now: float) -> Iterator[str]:
 
 def _is_working(task: Task, now: float) -> bool:
     is_stable = task.attempt < CRASH_LOOP_MIN or now - task.status.timestamp > _STABLE_S
-    return task.status.state is task.desired_state is TaskState.RUNNING and is_stable
+    return is_task_serving(task) and is_stable

@@ -47,7 +47,6 @@ from swarmbus.kit.errors import (
     PermissionDenied,
     SwarmError,
 )
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 POLL_S: Final = 1.0
@@ -163,7 +162,7 @@ def _parse_destination(text: str) -> str:
 
 
 async def _require_admin(context: Context, verb: str) -> None:
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         raise PermissionDenied(f"only admins can {verb} cluster backups: ask an admin")
 
 

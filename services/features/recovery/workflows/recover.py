@@ -71,6 +71,7 @@ from swarmbus.kit.model.status.remedy import suggest
 from swarmbus.kit.model.status.transient import is_lasting, is_transient
 from swarmbus.kit.model.stored_operations import OperationScope, limit_text
 from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
@@ -86,7 +87,6 @@ SELECTION_ATTEMPTS_MAX: Final = 3
 ITEM_ATTEMPTS_MAX: Final = 2
 """How often an item is tried while the storage is reachable. The first failure may be from a short outage."""
 USAGE_WAIT_S: Final = 30
-NAMES_MAX: Final = 5
 RUN_AGAIN: Final = "fix the cause, and run the same command again to continue the recovery"
 
 
@@ -115,8 +115,7 @@ async def check_new_cluster(context: Context) -> None:
     if (settings := await fetch_settings(context)) is not None and settings.mode is not Mode.RECOVERING:
         names.append("backups of its own")
     if names:
-        listed = ", ".join(names[:NAMES_MAX]) + (", …" if names[NAMES_MAX:] else "")
-        error = FailedPrecondition(f"a recovery needs a new cluster, and this one has {listed}")
+        error = FailedPrecondition(f"a recovery needs a new cluster, and this one has {format_names(names)}")
         error.add_note("to recover onto a new host, run `swarmctl init root@NEW_HOST --recover KIT`")
         error.add_note("to restore only some data, use `swarmctl volume restore` or `swarmctl db restore`")
         raise error

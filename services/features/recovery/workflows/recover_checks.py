@@ -21,12 +21,12 @@ from swarmbus.features.releases.interface.rollout import ReleaseChecksPart, chec
 from swarmbus.features.releases.interface.values import ReleasePlan, get_deadline, list_checked_ports
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.features import load_parts
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.networking.ingress import WILDCARD, is_tls
 from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.port_responses import GUESS_TIMEOUT_S, RESPONSE_TIMEOUT_S, RETRY_S, HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress, choose_node, has_tls_port, list_published_addresses
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.remedy import host_script, swarmctl
 from swarmbus.kit.model.status.status_reasons import get_status_reason
@@ -166,7 +166,7 @@ class _ServiceCheck:
         """Request a task first, because a gateway's login page or its own 404 shows nothing about the application."""
         client, ingress, direct = self._context.client, address.port.ingress, None
         tasks = await client.services.tasks(self._service.id)
-        if task := next((x for x in tasks if x.status.state is x.desired_state is TaskState.RUNNING), None):
+        if task := next((x for x in tasks if is_task_serving(x)), None):
             direct = await check_port_once(client, task.id, address, path, RESPONSE_TIMEOUT_S)
             if direct.is_error or not direct.is_conclusive or not direct.status:
                 return direct

@@ -34,9 +34,10 @@ from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.specs import Annotations
-from swarmbus.kit.model.states import LogStream, TaskState
+from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -272,7 +273,7 @@ async def _wait_for_task(context: Context, destination: ClusterDestination) -> T
             listed = await context.client.tasks.list_with_specs(Filters(service_ids=(service.id,)))
             versions = {each.version for each in listed.specs if each.task.container.secrets == destination.secrets}
             for task in listed.tasks:
-                if task.spec_version in versions and task.status.state is task.desired_state is TaskState.RUNNING:
+                if task.spec_version in versions and is_task_serving(task):
                     return task.id
         await asyncio.sleep(pause_s)
         pause_s *= 1.05

@@ -29,7 +29,6 @@ from swarmbus.dispatcher.core.control.services import create_service, remove_ser
 from swarmbus.dispatcher.core.orchestrator.rolling_update import starts_first_in_slot
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.simulated_swarm import SimulatedSwarm
-from swarmbus.dispatcher.core.tasks.lifecycle import is_job
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.releases.records import PlanAction
@@ -45,6 +44,7 @@ from swarmbus.kit.errors import ResourceExhausted, SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
 from swarmbus.kit.model.ids import NetworkId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.network_drivers import choose_stack_network_driver, is_bridge
 from swarmbus.kit.model.objects import Object, Secret, Service, Task
 from swarmbus.kit.model.retained_objects import is_retained
@@ -56,6 +56,7 @@ from swarmbus.kit.model.specs import (
     ReplicatedJob,
     SecretSpec,
     ServiceSpec,
+    is_job,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState, UpdateOrder, UpdateState
@@ -436,4 +437,4 @@ class DryRun:
 
 
 def _is_live(task: Task) -> bool:
-    return task.desired_state <= TaskState.COMPLETE and not task.status.state.terminal
+    return is_task_active(task) and not task.status.state.terminal

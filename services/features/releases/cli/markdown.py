@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from swarmbus.cli.formatting.output import format_count, replace_control_chars
+from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.formatting.redaction import redact_secrets
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import (
@@ -27,6 +27,7 @@ from swarmbus.features.releases.workflows.planning.plan import (
     format_plan,
     manual_change_lines,
 )
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.spec.field_differences import FieldDifference
 

@@ -13,6 +13,7 @@ from msgspec import Struct
 from swarmbus.features.releases.records import PlanAction, Release, ReleaseChange, ReleasePlan
 from swarmbus.kit.model.attachment_keys import is_variable_key
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
 from swarmbus.kit.model.workloads.setting_entries import describe_routing_entry
 
@@ -57,7 +58,7 @@ def _list_settings(old: ServiceSpec, new: ServiceSpec) -> Iterator[str]:
             yield f"replicas {old.mode.replicas} → {new.mode.replicas}"
         else:
             yield "changed mode"
-    before, after = (dict(line.partition("=")[::2] for line in x.task.container.env) for x in (old, new))
+    before, after = (parse_assignments(x.task.container.env) for x in (old, new))
     if names := [name for name in before.keys() | after.keys() if before.get(name) != after.get(name)]:
         yield _format_names("variable", names)
     yield from _list_changed_fields(old, new, is_new_image=old.task.container.image != new.task.container.image)

@@ -14,6 +14,7 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
@@ -53,7 +54,7 @@ def resolve_secret_and_config_ids(spec: ServiceSpec, ids: Mapping[tuple[str, str
         replace(use, config_id=ConfigId(ids.get(("config", use.config_name), use.config_id)))
         for use in container.configs
     )
-    return replace(spec, task=replace(spec.task, container=replace(container, secrets=secrets, configs=configs)))
+    return replace_task(spec, container=replace(container, secrets=secrets, configs=configs))
 
 
 def starts_tasks(step: ReleaseStep) -> bool:

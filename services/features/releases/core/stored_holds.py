@@ -11,11 +11,12 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active, is_task_running, stop_task
+from swarmbus.dispatcher.core.tasks.lifecycle import stop_task
 from swarmbus.features.releases.core.control import update_status
 from swarmbus.features.releases.core.steps import has_step_result
 from swarmbus.features.releases.records import ReleaseRecord, ReleaseStatus, decode_releases, is_active_release
 from swarmbus.kit.model.ids import ResourceId
+from swarmbus.kit.model.liveness import is_task_active, is_task_running
 from swarmbus.kit.model.objects import Resource, Service, Task, get_stack_name
 from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason

@@ -15,6 +15,7 @@ from swarmbus.kit import errors
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.spec.stack.file import StackFile
 
 _URL_HOST: Final = re.compile(r"://(?:[^/\s]*@)?+([\w-]+)(?::\d+)?(?=[/?,\s\"']|$)|(?:^|\s|--)host=([\w-]+)(?=\s|$)")
@@ -55,7 +56,7 @@ def find_unresolvable_names(file: StackFile, changed: Iterable[ServiceSpec]) -> 
 def _iter_host_references(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Yield the location and the name of each value that is certainly a host name."""
     container = spec.task.container
-    for variable, value in dict(entry.partition("=")[::2] for entry in container.env).items():
+    for variable, value in parse_assignments(container.env).items():
         bare = _HOST_AND_PORT.fullmatch(value)
         if bare and (_HOST_VARIABLE.search(variable) or (bare[2] and _ADDRESS_VARIABLE.search(variable))):
             yield f"variable {variable}", bare[1]

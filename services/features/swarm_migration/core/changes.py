@@ -25,9 +25,9 @@ from swarmbus.features.swarm_migration.core.spec_changes import (
 from swarmbus.features.swarm_migration.core.standby import OldService
 from swarmbus.features.swarm_migration.core.steps import Difference, Kind
 from swarmbus.kit.model import specs
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.constraints import is_on_standby
 
 _COPY_NAME_LENGTH_MAX: Final = 64
@@ -133,12 +133,12 @@ def list_diverged_secrets(stack: str, cluster: Cluster, payloads: Iterable[Secre
 
 
 def _format_copy_command(file: _File, service: Service, cluster: Cluster) -> str:
-    stack = service.spec.annotations.labels.get(STACK_LABEL, "")
+    stack = get_stack_name(service)
     create = f"docker {file.kind} create --label {STACK_LABEL}={stack} {file.copy_name}"
     own = (
         each for each in cluster.tasks if each.service_id == service.id and each.spec_version == service.spec_version
     )
-    running = sorted(x.slot or x.node_id or "" for x in own if x.status.state is x.desired_state is TaskState.RUNNING)
+    running = sorted(x.slot or x.node_id or "" for x in own if is_task_serving(x))
     if not running:
         return f"{create} FILE"
     return f"swarmctl exec --user 0 {service.name}.{running[0]} cat {shlex.quote(file.path)} | {create} -"

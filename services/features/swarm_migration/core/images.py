@@ -14,11 +14,12 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import format_platform, is_platform_compatible
 from swarmbus.features.swarm_migration.core.steps import Action, Difference, ImportStep
 from swarmbus.kit.model import specs
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.security.registry_logins import get_login, get_login_host
 from swarmbus.kit.model.security.stored_logins import RegistryLogin, get_image_registry
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import NodeState, RestartCondition, TaskState
+from swarmbus.kit.model.states import RestartCondition, TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.syntax.image_names import without_digest
@@ -70,7 +71,7 @@ def plan_pulls(
         image = spec.task.container.image
         # Docker Swarm adds a digest to each image that it finds in a registry.
         can_stay = bool(current) and "@" not in image and isinstance(spec.mode, specs.Replicated)
-        for node in (x for x in nodes if x.description.hostname in step.hosts and x.status.state is NodeState.READY):
+        for node in (x for x in nodes if x.description.hostname in step.hosts and is_node_ready(x)):
             platforms, own = spec.task.placement.platforms, format_platform(node.description.platform)
             is_compatible = not platforms or any(is_platform_compatible(each, own) for each in platforms)
             if is_compatible and spec.mode != specs.Replicated(replicas=0):

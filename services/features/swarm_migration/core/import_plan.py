@@ -17,7 +17,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import is_volume_unpinned
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.swarm_migration.core import templates
 from swarmbus.features.swarm_migration.core.data_locations import list_written, restrict_to_hosts
 from swarmbus.features.swarm_migration.core.docker_objects import (
@@ -37,7 +36,8 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec
+from swarmbus.kit.model.spec_edits import replace_container
+from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec, is_global
 from swarmbus.kit.model.storage.local_volumes import SLOT, find_local_volume_mounts
 from swarmbus.kit.model.workloads.constraints import selects_nodes
 from swarmbus.kit.state.view import StoreView
@@ -171,7 +171,7 @@ def _find_template_obstacle(spec: ServiceSpec, slots: Collection[int]) -> Obstac
 def _drop_pinned_mounts(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     pinned = [each.mount for each in list_slot_volume_mounts(spec, "", 1) if not is_volume_unpinned(view, spec, each)]
     mounts = tuple(each for each in spec.task.container.mounts if each not in pinned)
-    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, mounts=mounts)))
+    return replace_container(spec, mounts=mounts)
 
 
 def _keep_with_unpinned_data(

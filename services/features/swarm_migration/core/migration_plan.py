@@ -11,7 +11,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import is_volume_unpinned
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.swarm_migration.core import templates
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.data_locations import (
@@ -29,10 +28,11 @@ from swarmbus.features.swarm_migration.core.steps import Action, ImportStep, Kin
 from swarmbus.features.swarm_migration.core.tasks import find_running_tasks, has_finished, list_live_tasks
 from swarmbus.features.swarm_migration.core.writers import DUPLICATE, find_swarmbus_writer, find_writer
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, get_stack_name
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, is_global
 from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX
-from swarmbus.kit.model.states import Availability, MountType, NodeState, RestartCondition
+from swarmbus.kit.model.states import Availability, MountType, RestartCondition
 from swarmbus.kit.model.storage.local_volumes import SLOT
 from swarmbus.kit.model.workloads.constraints import is_on_standby, parse_constraints, satisfies_all_constraints
 
@@ -119,7 +119,7 @@ def _list_eligible_hosts(service: DockerSpec, driver: str, nodes: Iterable[Node]
     return {
         each.description.hostname
         for each in nodes
-        if each.status.state is NodeState.READY
+        if is_node_ready(each)
         and driver in each.description.drivers
         and each.spec.availability is Availability.ACTIVE
         and satisfies_all_constraints(each, parse_constraints(service.constraints))

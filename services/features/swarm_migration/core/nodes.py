@@ -10,9 +10,10 @@ from collections.abc import Collection, Iterator, Mapping
 
 from swarmbus.features.swarm_migration.core.docker_objects import DockerNode, DockerSwarmState
 from swarmbus.features.swarm_migration.core.steps import Difference
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import NodeState, PublishMode, Role
+from swarmbus.kit.model.states import PublishMode, Role
 from swarmbus.kit.model.workloads.constraints import NODE_LABELS, parse_constraints
 
 _LOOPBACK = ("127.", "::1")
@@ -22,7 +23,7 @@ def compare_nodes(
     docker: DockerSwarmState, nodes: Collection[Node], specs: Collection[ServiceSpec]
 ) -> list[Difference]:
     """Return the differences that make the cluster less resilient, or that place the services elsewhere."""
-    by_state = sorted(nodes, key=lambda each: each.status.state is NodeState.READY)
+    by_state = sorted(nodes, key=is_node_ready)
     joined = {each.description.hostname: each for each in by_state}
     # A host that has joined Docker Swarm again leaves a node that is down.
     ordered = sorted(docker.nodes, key=lambda each: each.is_ready)
@@ -84,7 +85,7 @@ def _compare_node(name: str, host: DockerNode, node: Node, keys: Collection[str]
         text = f"node {name} has the availability {before} in Docker Swarm, but {after} here"
         yield Difference(text, (f"swarmctl node update --availability {before} {name}",))
     if host.is_ready:
-        if node.status.state is not NodeState.READY:
+        if not is_node_ready(node):
             yield Difference(f"node {name} is ready in Docker Swarm, but not here", (f"swarmctl why {name}",))
         elif "docker" not in node.description.drivers:
             yield Difference(f"node {name} cannot use its Docker engine; run `supervisor doctor` on that host")

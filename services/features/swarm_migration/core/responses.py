@@ -13,11 +13,12 @@ from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState, DockerTaskState, ManagerHost
 from swarmbus.features.swarm_migration.core.standby import OldService
 from swarmbus.kit.model.ids import ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Endpoint, Service
 from swarmbus.kit.model.port_responses import HttpResult, Reach
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import PublishMode, TaskState
+from swarmbus.kit.model.states import PublishMode
 
 HOSTS_MAX: Final = 3
 """The number of hosts on which a port is tried."""
@@ -123,7 +124,7 @@ def list_swarmbus_checks(old: OldService, cluster: Cluster, plan: ReleasePlan) -
     """Yield the checks of a service in this cluster."""
     service = cluster.services[old.name]
     tasks = (each for each in cluster.tasks if each.service_id == service.id)
-    task = next((each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING), None)
+    task = next((each for each in tasks if is_task_serving(each)), None)
     if task is not None and task.node_id and (node := cluster.view.nodes.get(task.node_id)):
         host = node.status.addr
         for check in _list_checks(service.spec, service.spec, old, plan):

@@ -11,7 +11,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import is_volume_unpinned
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.swarm_migration.core import templates
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.data_locations import (
@@ -28,7 +27,7 @@ from swarmbus.features.swarm_migration.core.writers import DUPLICATE, find_succe
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.port_protections import DROP_FLAG, list_removed_protections
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, is_global
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.constraints import is_on_standby

@@ -13,6 +13,7 @@ from swarmbus.features.swarm_migration.core.steps import Difference
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.security.registry_logins import is_same_registry
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry, split_image, without_digest
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.spec import settings
 
 UPDATE_COMMAND: Final = "docker service update --detach"
@@ -105,7 +106,7 @@ def _select_comparable(field: str, value: Any) -> Any:
     """Return a setting without the parts that the two clusters write differently for the same stack file."""
     match field:
         case "env":
-            return dict(each.partition("=")[::2] for each in value)
+            return parse_assignments(value)
         case "labels":
             return {key: text for key, text in value.items() if not key.startswith(_OWN_LABELS)}
         case "constraints":

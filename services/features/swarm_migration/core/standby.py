@@ -14,7 +14,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.tasks.lifecycle import is_global
 from swarmbus.features.swarm_migration.core.docker_objects import (
     DockerService,
     DockerSwarmState,
@@ -25,7 +24,8 @@ from swarmbus.features.swarm_migration.core.docker_objects import (
 from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.port_responses import Reach
-from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.spec_edits import add_labels
+from swarmbus.kit.model.specs import Replicated, ServiceSpec, is_global
 from swarmbus.kit.model.workloads.constraints import RETURNED_LABEL, STANDBY
 
 RECORD_LABEL: Final = "swarmbus.migration"
@@ -121,4 +121,4 @@ def to_returned(spec: ServiceSpec) -> ServiceSpec:
     # Standby alone doesn't prove a return, because an interrupted return also leaves services on standby. If that
     # released their data, the node with the current copy could be removed, and the next return would start on an old
     # copy.
-    return replace(spec, annotations=replace(spec.annotations, labels={**spec.annotations.labels, RETURNED_LABEL: ""}))
+    return add_labels(spec, {RETURNED_LABEL: ""})

@@ -13,6 +13,7 @@ from swarmbus.features.swarm_migration.core.steps import ImportStep, Kind
 from swarmbus.features.swarm_migration.workflows.source import DockerSwarm
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.security.secret_fingerprints import SALT_BYTES, compute_fingerprint, with_fingerprint
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec, NodeSpec, SecretSpec
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.state.state import StoreState
@@ -96,7 +97,7 @@ async def apply_step(
 
             def add_labels(spec: NodeSpec) -> NodeSpec:
                 labels = {**step.labels, **spec.annotations.labels}
-                return replace(spec, annotations=replace(spec.annotations, labels=labels))
+                return replace_labels(spec, labels)
 
             await client.nodes.update(step.name, add_labels)
         case None:

@@ -8,8 +8,7 @@ from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.steps import ImportStep, Kind
 from swarmbus.features.swarm_migration.core.trust import block_untrusted, convert_services
-from swarmbus.kit.model.objects import Config, Secret, Service
-from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_secrets_and_configs, select_current_versions
@@ -38,7 +37,7 @@ async def _describe_doubt(context: Context, found: Secret | Config | Service, do
     """Return the reason not to trust an object. A secret can't be compared, because its fingerprint is only a label."""
     original = next((each for each in docker.configs if each.name == found.name), None)
     if not isinstance(found, Config) or original is None:
-        return await describe_operator_access(context, found.spec.annotations.labels.get(STACK_LABEL, ""))
+        return await describe_operator_access(context, get_stack_name(found))
     wanted = original.convert()
     is_same = (found.spec.data, found.spec.templating) == (wanted.data, wanted.templating)
     return "" if is_same else "it differs from the one in Docker Swarm"

@@ -19,12 +19,14 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.local_volumes.affinity import iter_local_volume_mounts
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_job, is_task_active, with_desired_state
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.features.volume_backups.records import RESTORE_TEST_LABEL
 from swarmbus.features.volume_backups.system_tasks import Backup, is_same_repository
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, TaskState
 from swarmbus.kit.model.status.backup_messages import format_backup_reason
 from swarmbus.kit.model.storage.local_volumes import VolumeKey

@@ -23,6 +23,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from swarmbus.features.volume_backups.records import SERIES_TAG_PREFIX, STARTED_TAG_PREFIX
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.value import Value
 
 TOKEN_LENGTH: Final = 12
@@ -109,7 +110,7 @@ class Snapshot(Struct, frozen=True):
         """The position that the writer recorded. ``group_branches`` can assign another branch."""
         tags = (each.removeprefix(_TAG_PREFIX) for each in self.tags or () if each.startswith(_TAG_PREFIX))
         with suppress(msgspec.ValidationError):
-            return msgspec.convert(dict(each.partition("=")[::2] for each in tags), Lineage, strict=False)
+            return msgspec.convert(parse_assignments(tags), Lineage, strict=False)
         return Lineage(token=(self.original or self.id)[:TOKEN_LENGTH], branch=FIRST_BRANCH)
 
 

@@ -132,7 +132,7 @@ def build_cluster_job(
     env: Mapping[str, str] = {},
 ) -> ServiceSpec:
     """Return a cluster job. ``list_wanted_jobs`` gives it a unique name, and applies an admin's settings."""
-    key = VolumeKey(engine=copy.engine, name=copy.name)
+    key = get_volume_key(copy)
     container = ContainerSpec(
         image=destination.image,
         command=(*SAVE, *CLUSTER_RETENTION, repository, destination.to),

@@ -18,7 +18,6 @@ from swarmbus.dispatcher.core.health.context import (
 from swarmbus.dispatcher.core.health.remedies import format_restart_command
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
 from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore
-from swarmbus.dispatcher.core.tasks.lifecycle import is_task_active
 from swarmbus.features.volume_backups.core.status import (
     find_missed_backup_time,
     find_worst_backup_problem,
@@ -35,6 +34,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACKUP_UNREACHABLE, BACKUP_WARNING
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN

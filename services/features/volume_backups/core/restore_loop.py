@@ -30,17 +30,19 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
 )
 from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.orchestrator.global_mode import FilteredServiceLoop
-from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan, is_node_up
+from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration, is_task_active
+from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, SnapshotSelector
 from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, Restore
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import is_node_ready, is_node_up, is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.volume_availability import find_available_copy
 from swarmbus.kit.model.task_declarations import RestoreTask
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.system_tasks import (
     RESTORE_APPLIED_LABEL,
     classify_system_task,
@@ -123,7 +125,7 @@ class VolumeRestoreLoop(FilteredServiceLoop):
         # A task keeps writing to a volume that went missing after the task started, as when its directory was renamed.
         source = None if pinned is None else view.nodes.get(pinned.node_id)
         # A node that is restarting counts too. Otherwise, the restore changes the pin while a task there keeps writing.
-        if source is not None and (source.status.state is NodeState.READY or expected_by(source)):
+        if source is not None and (is_node_ready(source) or expected_by(source)):
             users = find_tasks_using_volume(view, source.id, key)
             if any(is_task_active(task) and task.status.state is TaskState.RUNNING for task, _ in users):
                 return True
@@ -137,7 +139,7 @@ class VolumeRestoreLoop(FilteredServiceLoop):
 
 
 def _read_owning_slot(job: Service) -> int:
-    text = dict(each.partition("=")[::2] for each in job.spec.task.container.env).get(OWNING_SLOT, "")
+    text = parse_assignments(job.spec.task.container.env).get(OWNING_SLOT, "")
     return int(text) if text.isdecimal() and len(text) < 10 else 0
 
 
@@ -160,7 +162,7 @@ def _can_apply(view: PlannerView, job: Service, done: Task, pinned: LocalVolume 
     source = None if pinned is None else view.nodes.get(pinned.node_id)
     if (source is not None and source.status.state is NodeState.UNKNOWN) or (pinned and pinned.move is not None):
         return False
-    variables = dict(each.partition("=")[::2] for each in job.spec.task.container.env)
+    variables = parse_assignments(job.spec.task.container.env)
     try:
         selection = msgspec.json.decode(variables.get(SELECTION, ""), type=SnapshotSelector)
     except msgspec.DecodeError:

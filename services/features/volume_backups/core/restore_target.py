@@ -13,8 +13,9 @@ from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import LocalVolume, Node, Service
-from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.volume_availability import (
     Nodes,
     find_available_copy,
@@ -112,7 +113,7 @@ def _build_target_for_node(node: Node, copies: Mapping[NodeId, LocalVolumeEntry]
 
 def _find_restore_blocker(node: Node, copy: LocalVolumeEntry | None) -> str:
     """Return the reason that a node can't accept a restored volume, or an empty string if it can."""
-    if node.status.state is not NodeState.READY:
+    if not is_node_ready(node):
         return f"the node is {node.status.state.name.lower()}"
     if node.spec.availability is not Availability.ACTIVE:
         return f"its availability is {node.spec.availability.name.lower()}"

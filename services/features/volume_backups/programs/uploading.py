@@ -57,6 +57,7 @@ from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.status.backup_messages import format_branch_conflict, format_inconsistency
 from swarmbus.kit.model.storage import volume_copies
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.runtime.files import write_atomic
 
 UNREAD_LISTED_MAX: Final = 3
@@ -170,8 +171,7 @@ def _upload(
         # deletes it.
         with suppress(SwarmError):
             repository.run("forget", "-q", pending.id)
-        more = f"; and {len(unread) - UNREAD_LISTED_MAX} more" if len(unread) > UNREAD_LISTED_MAX else ""
-        raise FailedPrecondition(f"the backup cannot read all files: {'; '.join(unread[:UNREAD_LISTED_MAX])}{more}")
+        raise FailedPrecondition(f"the backup cannot read all files: {format_names(unread, UNREAD_LISTED_MAX, '; ')}")
     is_consistent = is_quiesced or repository.is_archive
     warnings = [] if is_consistent else list(_check_databases(directory, pending.at, hook_started_at or pending.at))
     snapshot, listing = repository.mark_snapshot_complete(pending.id, INCONSISTENT if warnings else CONSISTENT)

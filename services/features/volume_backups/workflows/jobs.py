@@ -50,6 +50,7 @@ from swarmbus.features.volume_backups.workflows.settings import (
 )
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, reject
 from swarmbus.kit.model.objects import Node, Secret, Service
+from swarmbus.kit.model.spec_edits import replace_container, replace_task
 from swarmbus.kit.model.specs import (
     Annotations,
     IngressConfig,
@@ -210,7 +211,7 @@ def with_keep_current(spec: ServiceSpec, now: float) -> ServiceSpec:
     kind, container = classify_system_task(spec), spec.task.container
     assert kind is not None, "the caller found the job by its kind"
     container = replace(container, env=(*_without_keep_current(container.env), f"{KEEP_CURRENT}={now}"))
-    return update_declaration(spec, replace(spec, task=replace(spec.task, container=container)), kind)
+    return update_declaration(spec, replace_task(spec, container=container), kind)
 
 
 def with_forced_upload(spec: ServiceSpec) -> ServiceSpec:
@@ -306,7 +307,7 @@ def build_restore_job_spec(
 
 def with_image(spec: ServiceSpec, image: str) -> ServiceSpec:
     """Return the spec of a job that takes restic from the runtime ``RESTIC_RUNTIME`` of an image."""
-    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, image=image)))
+    return replace_container(spec, image=image)
 
 
 async def ensure_generated_secret(context: Context, name: str) -> tuple[Secret, bool]:
@@ -418,7 +419,7 @@ async def ensure_backup_store(context: Context, destination: NodeDestination, st
     )
     if has_volume:
         mount = Mount(type=MountType.VOLUME, source=f"backups-{node.id}", target="/backup-store")
-        spec = replace(spec, task=replace(spec.task, container=replace(spec.task.container, mounts=(mount,))))
+        spec = replace_container(spec, mounts=(mount,))
     kind = BackupStore(node_id=node.id, path=destination.path)
     created = await client.services.create(declare_system_task(with_secrets(spec, [store_secret]), kind))
     await client.services.wait(created.id, timeout_s=READY_TIMEOUT_S, stable_s=0.5)

@@ -38,6 +38,7 @@ from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.status.transient import is_transient
@@ -330,7 +331,7 @@ async def _record_result(context: Context, job: Service, result: str) -> None:
         if not is_same_repository(job.spec.task, spec.task):
             raise Outdated(f"the result was not recorded, because the destination of {job.name} changed")
         labels = {**spec.annotations.labels, RESTORE_TEST_LABEL: label}
-        return replace(spec, annotations=replace(spec.annotations, labels=labels))
+        return replace_labels(spec, labels)
 
     try:
         await context.client.services.update(job.id, with_result)
@@ -378,9 +379,7 @@ class _RestoreTest:
             network = (await self._client.networks.create(made)).id
         spec = restore_test_spec(user, name=self._key.name, volume=self._key.name, node=self._node, network=network)
         labels = {**spec.annotations.labels, **self._annotations.labels}
-        service = await self._client.services.create(
-            replace(spec, annotations=replace(spec.annotations, labels=labels))
-        )
+        service = await self._client.services.create(replace_labels(spec, labels))
         is_job = isinstance(user.service.spec.mode, specs.ReplicatedJob | specs.GlobalJob)
         try:
             await self._client.services.wait(service.id, timeout_s=timeout_s, stable_s=STABLE_S)

@@ -41,16 +41,9 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
     ReconcilePlan,
     can_node_keep_tasks,
-    is_node_up,
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
-from swarmbus.dispatcher.core.tasks.lifecycle import (
-    NewId,
-    get_task_finish_time,
-    is_job,
-    is_task_active,
-    with_desired_state,
-)
+from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.features.volume_moves.core.plans import (
     describe_destination_problem,
@@ -59,7 +52,9 @@ from swarmbus.features.volume_moves.core.plans import (
 )
 from swarmbus.features.volume_moves.system_tasks import MoveReceive, MoveSend
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import get_task_finish_time, is_node_up, is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Object, Secret, Service, Task, VolumeMove
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task, list_own_secret_ids

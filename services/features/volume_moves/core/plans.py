@@ -24,12 +24,14 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
 )
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.scheduler import build_scheduler_state
-from swarmbus.dispatcher.core.tasks.lifecycle import is_job, is_task_active, new_task
+from swarmbus.dispatcher.core.tasks.lifecycle import new_task
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.messages.volumes import VolumeMovePlan, VolumeMoveRequest
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId, TaskId
+from swarmbus.kit.model.liveness import is_node_ready, is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraint, satisfies_constraint
@@ -111,7 +113,7 @@ def _rank_destinations(view: PlannerView, group: MoveGroup, excluded: Collection
             held[each.node_id] += each.held.size_bytes + 1
         elif each.moved_to is None and get_volume_key(each.held) in keys:
             occupied.add(each.node_id)
-    ready = (node for node in view.nodes.values() if node.status.state is NodeState.READY and node.id not in excluded)
+    ready = (node for node in view.nodes.values() if is_node_ready(node) and node.id not in excluded)
     active = (node for node in ready if node.spec.availability is Availability.ACTIVE)
     return [node.id for node in sorted(active, key=lambda node: (node.id in occupied, held[node.id], node.name))]
 
@@ -119,7 +121,7 @@ def _rank_destinations(view: PlannerView, group: MoveGroup, excluded: Collection
 def describe_source_problem(view: PlannerView, group: MoveGroup) -> str:
     """Return the reason that a group's tasks must not be stopped for a move, or an empty string."""
     source = view.nodes.get(group.volumes[0].node_id)
-    if source is None or source.status.state is not NodeState.READY:
+    if not is_node_ready(source):
         return f"source node {get_node_name(view, group.volumes[0].node_id)} is {'not ready' if source else 'gone'}"
     for volume in group.volumes:
         if volume.move is not None:
@@ -163,7 +165,7 @@ def _is_task_pinned_to_volume(view: PlannerView, user: Service, task: Task, volu
 def describe_destination_problem(view: PlannerView, group: MoveGroup, node_id: NodeId) -> str:
     """Return the reason that a group can't move to a node, or an empty string."""
     node = view.nodes.get(node_id)
-    if node is None or node.status.state is not NodeState.READY:
+    if not is_node_ready(node):
         return f"destination node {get_node_name(view, node_id)} is {'not ready' if node else 'gone'}"
     if node.spec.availability is not Availability.ACTIVE:
         return f"destination node {node.name} does not accept tasks: run `swarmctl node activate {node.name}`"

@@ -14,8 +14,9 @@ from swarmbus.features.volume_moves.workflows.mover import READY_TIMEOUT_S, Volu
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import VolumeMovePlan, VolumeMoveRequest
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Task
-from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.storage.local_volumes import VOLUMES_MAX, VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.syntax.time_format import format_size
@@ -218,8 +219,8 @@ async def _with_location_notes(context: Context, key: VolumeKey, service_names: 
         )
         return explained
     explained.add_note(f"{key.name} is on {node.name}, and no data was lost")
-    if node.status.state is not NodeState.READY or node.spec.availability is Availability.DRAIN:
-        state = format_node_state(node).lower() if node.status.state is not NodeState.READY else "drained"
+    if not is_node_ready(node) or node.spec.availability is Availability.DRAIN:
+        state = format_node_state(node).lower() if not is_node_ready(node) else "drained"
         explained.add_note(
             f"{node.name} is {state}"
             + (f", and {service_names} is waiting for it: run `swarmctl why {service_names}`" if service_names else "")

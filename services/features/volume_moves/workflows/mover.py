@@ -31,8 +31,10 @@ from swarmbus.features.volume_moves.system_tasks import (
 )
 from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondition, NotFound, SwarmError, Unavailable
 from swarmbus.kit.model import specs
+from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node, Secret, Service, Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
@@ -136,7 +138,7 @@ class VolumeMover:
         assert self._secret is not None, "receiving() comes first"
         spec = service_spec(self._name + role, command=tuple(command), restart=ONCE, **fields)  # type: ignore[arg-type]
         spec = with_secrets(spec, [build_secret_reference(self._secret, MOVE_SECRET)])
-        spec = replace(spec, task=replace(spec.task, copies=copied))
+        spec = replace_task(spec, copies=copied)
         if copied.is_new:
             return declare_system_task(spec, MoveReceive(volume=self.key))
         return declare_system_task(spec, MoveSend(volume=self.key, target=self._target.id, is_final=copied.stop))
@@ -250,7 +252,7 @@ class VolumeMover:
         for endpoint_node, role in ((self._source, "source"), (self._target, "destination")):
             with suppress(NotFound):
                 node = await self._context.client.nodes.get(endpoint_node.id)
-                if node.status.state is not NodeState.DOWN:
+                if is_node_up(node):
                     continue
             raise FailedPrecondition(f"{role} node {endpoint_node.name} is down or was removed")
 

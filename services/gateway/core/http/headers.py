@@ -24,6 +24,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from swarmbus.kit.model.networking.ip_addresses import unmap_address
+from swarmbus.kit.model.text import bracket_host, format_address
 
 KnownHeaders = Mapping[bytes, bytes]
 """Headers that the gateway interprets. Repeated headers are joined with commas (RFC 9110, section 5.3)."""
@@ -155,7 +156,7 @@ def https_redirect(name: str, port: int, target: str) -> GatewayResponse:
     """Return a redirect to the same URL over HTTPS."""
     if not name:
         return BadRequest(400, "HTTPS is required, and the request has no Host header to redirect to")
-    authority = f"[{name}]" if ":" in name else name
+    authority = bracket_host(name)
     target = re.sub("[\x80-\xff]", lambda match: f"%{ord(match[0]):02X}", target)
     location = f"https://{authority}{'' if port == HTTPS_PORT else f':{port}'}{target}"
     return GatewayResponse(308, f"redirecting to {location}\n", location)
@@ -288,7 +289,7 @@ class ForwardingHeaders:
         """
         # Strip any IPv6 zone ID, because it is meaningful only on this host.
         client, local_address = client.partition("%")[0], local_address.partition("%")[0]
-        host = f"[{local_address}]:{port}" if ":" in local_address else f"{local_address}:{port}"
+        host = format_address(local_address, port)
         self._peer = Visitor(client, scheme, host.encode(), port)
         """The connection's own hop. Its host is the default for an HTTP/1.0 request that has no Host header."""
         self._visitor = self._peer

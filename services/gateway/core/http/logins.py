@@ -17,6 +17,7 @@ from swarmbus.gateway.core.http.hooks import Admission
 from swarmbus.gateway.core.http.messages import Response
 from swarmbus.gateway.core.http.policy import HeaderFilter, add_cookies
 from swarmbus.gateway.core.http.virtual_hosts import has_parent_segment
+from swarmbus.kit.model.text import bracket_host
 
 USER_HEADER = b"x-forwarded-user"
 PASSWORD_BYTES_MAX = 72
@@ -72,7 +73,7 @@ class ForwardAuthRules:
         # Reject ".." in the path, because a login service that exempts /public would also admit /public/../admin.
         if has_parent_segment(request.target):
             raise BadRequest(400, 'ambiguous path: ".." segments are not allowed on this site')
-        host = ((f"[{name}]" if ":" in name else name) + admission.visitor.port_suffix).encode("latin-1")
+        host = ((bracket_host(name)) + admission.visitor.port_suffix).encode("latin-1")
         client = admission.visitor.address.encode()
         headers = {
             b"host": host,

@@ -15,6 +15,7 @@ from swarmbus.kit.model.firewall.report import (
     is_command_persistent,
 )
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.networking.sites import get_site
@@ -23,6 +24,7 @@ from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, NodeState, Protocol, PublishMode
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
 from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.kit.model.typed_data.report_types import FirewallReport
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
@@ -56,8 +58,7 @@ class BlockedPort(NamedTuple):
     def text(self) -> str:
         """A sentence without a final period, such as ``the firewall of node n1 blocks port 80/tcp``."""
         names = sorted(each.name or each.id for each in self.nodes)
-        more = f", and {len(names) - NAMES_MAX} more" * (len(names) > NAMES_MAX)
-        subject = f"the firewall of node{'s' * (len(names) > 1)} {', '.join(names[:NAMES_MAX])}{more}"
+        subject = f"the firewall of node{'s' * (len(names) > 1)} {format_names(names, NAMES_MAX)}"
         subject = subject if names else "this host's firewall"
         ports = f"port{'s' * (self.last > self.first)} {self.ports}"
         if self.block.is_limited:
@@ -76,7 +77,7 @@ class NodeFirewalls:
     """The firewall reports of the ready nodes. Nodes with the same report are examined together."""
 
     def __init__(self, nodes: Iterable[Node]) -> None:
-        self._ready = [each for each in nodes if each.status.state is NodeState.READY]
+        self._ready = [each for each in nodes if is_node_ready(each)]
         self._groups: dict[tuple[FirewallReport, int], list[Node]] = {}
         for node in self._ready:
             if (report := HOST_FIREWALL.read(node)).blocks:

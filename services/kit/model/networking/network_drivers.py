@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator
 from swarmbus.kit.model.networking.network_rules import BRIDGE, OVERLAY
 from swarmbus.kit.model.objects import Network, Node
 from swarmbus.kit.model.specs import NetworkSpec
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
@@ -22,7 +23,6 @@ OVERLAY_REQUIREMENTS = (
     "or the wireguard-go package"
 )
 _ENGINE = "docker"
-_LISTED_NODES_MAX = 5
 
 
 def choose_stack_network_driver(nodes: Collection[Node], options: Collection[str] = ()) -> str:
@@ -51,12 +51,7 @@ def is_overlay(network: Network) -> bool:
 def describe_unsupported_nodes(nodes: Collection[Node]) -> str:
     """Describe the nodes that don't support overlay networks and what they need, or return an empty string."""
     names = sorted(node.name for node in _find_nodes_with_engine(nodes) if not _supports_overlay(node))
-    more = f" and {len(names) - _LISTED_NODES_MAX} more" if len(names) > _LISTED_NODES_MAX else ""
-    return (
-        f"tasks on overlay networks cannot run on {', '.join(names[:_LISTED_NODES_MAX])}{more}: {OVERLAY_REQUIREMENTS}"
-        if names
-        else ""
-    )
+    return f"tasks on overlay networks cannot run on {format_names(names)}: {OVERLAY_REQUIREMENTS}" if names else ""
 
 
 def get_network_warnings(spec: NetworkSpec, nodes: Collection[Node]) -> Iterator[str]:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from msgspec.structs import replace
-
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.image_names import parse_registry_host, split_image
 
@@ -20,7 +19,7 @@ def get_login(spec: ServiceSpec) -> str:
 def with_login(spec: ServiceSpec, login: str) -> ServiceSpec:
     if get_login(spec) == login:
         return spec
-    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, registry_auth=login)))
+    return replace_container(spec, registry_auth=login)
 
 
 def without_login(spec: ServiceSpec) -> ServiceSpec:

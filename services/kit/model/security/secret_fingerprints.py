@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import hashlib
 
-from msgspec.structs import replace
-
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.specs import SecretSpec
 
 FINGERPRINT = "swarmbus.fingerprint"
@@ -32,9 +31,7 @@ def compute_fingerprint(data: bytes, salt: bytes) -> str:
 
 
 def with_fingerprint(spec: SecretSpec, value_fingerprint: str) -> SecretSpec:
-    return replace(
-        spec, annotations=replace(spec.annotations, labels={**spec.annotations.labels, FINGERPRINT: value_fingerprint})
-    )
+    return add_labels(spec, {FINGERPRINT: value_fingerprint})
 
 
 def without_fingerprints(labels: dict[str, str]) -> dict[str, str]:

@@ -11,6 +11,7 @@ from itertools import takewhile
 from typing import NamedTuple, Protocol
 
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active
 from swarmbus.kit.model.objects import Node, Task, UpdateStatus
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason, describe_update_failure
@@ -70,7 +71,7 @@ def get_slot_key(task: Task) -> SlotKey:
 
 def should_task_run(task: Task) -> bool:
     """Return whether a task should be running or starting. A job's task should run until it completes."""
-    return task.desired_state <= TaskState.COMPLETE and task.status.state is not TaskState.COMPLETE
+    return is_task_active(task) and task.status.state is not TaskState.COMPLETE
 
 
 def describe_exit_cause(task: Task) -> str:
@@ -110,7 +111,7 @@ def describe_failure_streak(attempt: int, causes: Sequence[ExitCause]) -> str:
 
 def has_recently_restarted(task: Task, now: float) -> bool:
     """Return whether a task has only recently restarted after failures."""
-    since = task.status.applied_at or task.status.timestamp
+    since = get_task_finish_time(task)
     return task.status.state is TaskState.RUNNING and task.attempt > 0 and now - since < STEADY_S
 
 
@@ -161,7 +162,3 @@ def is_cert_renewal_overdue(node: Node, now: float) -> bool:
     certificate = node.certificate
     life_s = certificate.not_after - certificate.issued_at
     return 0 < certificate.not_after < now + REMAINING_LIFETIME_MIN_RATIO * life_s and certificate.issued_at > 0
-
-
-def format_count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -16,9 +16,10 @@ from typing import Final
 from msgspec import field
 from msgspec.structs import replace
 
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service
-from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob
-from swarmbus.kit.model.states import Availability, NodeState, UpdateState
+from swarmbus.kit.model.specs import is_job
+from swarmbus.kit.model.states import Availability, UpdateState
 from swarmbus.kit.model.status.finding_text import FINAL_PREFIX, parse_finding_task_name, parse_outcome, without_subject
 from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, Counts
 from swarmbus.kit.model.status.remedy import SuggestedCommand
@@ -210,7 +211,7 @@ def summarize_service(service: Service, status: Counts, issues: Sequence[Issue])
         return summarize_issues(issues)
     if status.unknown:
         return WAIT, f"the node is not responding for {status.unknown} of its tasks"
-    if isinstance(service.spec.mode, ReplicatedJob | GlobalJob):
+    if is_job(service.spec):
         return (WAIT if status.running else GOOD), ""
     state = None if service.update_status is None else service.update_status.state
     is_updating = state in {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
@@ -223,7 +224,7 @@ def summarize_node(node: Node, issues: Sequence[Issue]) -> tuple[str, str]:
         return summarize_issues(issues)
     if node.status.archived:
         return DONE, ""
-    is_active = node.status.state is NodeState.READY and node.spec.availability is Availability.ACTIVE
+    is_active = is_node_ready(node) and node.spec.availability is Availability.ACTIVE
     return (GOOD if is_active else WAIT), ""
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from enum import Enum
 
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import TaskSpec
-from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.typed_data.node_reports import HAS_FULL_DISK
 
 ENGINE_DRIVER = "docker"
@@ -38,7 +38,7 @@ def get_node_conditions(node: Node) -> frozenset[NodeCondition]:
 
 def is_engine_down(node: Node) -> bool:
     """Return whether a connected node reports that its Docker engine is down."""
-    return node.status.state is NodeState.READY and NodeCondition.ENGINE_DOWN in get_node_conditions(node)
+    return is_node_ready(node) and NodeCondition.ENGINE_DOWN in get_node_conditions(node)
 
 
 def find_blocking_condition(node: Node, task_spec: TaskSpec) -> NodeCondition | None:

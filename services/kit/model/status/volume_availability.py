@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import LocalVolume, Node
-from swarmbus.kit.model.states import Availability, NodeState
+from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.node_status_messages import expected_by
 
 Nodes = Mapping[NodeId, Node]
@@ -19,7 +20,7 @@ def describe_unavailability(volume: LocalVolume, nodes: Mapping[NodeId, Node]) -
         return "gone"
     if node.backed_up_at is not None:
         return "not rejoined"
-    if node.status.state is not NodeState.READY:
+    if not is_node_ready(node):
         return node.status.state.name.lower()
     if volume.missing:
         return "not found"

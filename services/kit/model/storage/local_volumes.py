@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
 from swarmbus.kit.model.problems import Problems
-from swarmbus.kit.model.specs import Mount, TaskSpec
+from swarmbus.kit.model.specs import Mount, TaskSpec, VolumeCopy
 from swarmbus.kit.model.stacks import name_in_stack
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.syntax.template_parser import split_literal_text
@@ -76,7 +76,7 @@ def is_volume_name(text: str) -> bool:
     return re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}", text) is not None
 
 
-def get_volume_key(volume: HeldVolume) -> VolumeKey:
+def get_volume_key(volume: HeldVolume | VolumeCopy) -> VolumeKey:
     return VolumeKey(engine=volume.engine, name=volume.name)
 
 

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.kit.model.objects import Node, NodeDescription
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 
 ValueT = TypeVar("ValueT")
@@ -61,7 +62,7 @@ class ServiceKey(Generic[ValueT]):
     def write(self, spec: ServiceSpec, value: ValueT | None) -> ServiceSpec:
         """Return the spec with this value. None removes it."""
         others = {name: text for name, text in spec.annotations.labels.items() if name != self.label}
-        return replace(spec, annotations=replace(spec.annotations, labels=others | self.encode(value)))
+        return replace_labels(spec, others | self.encode(value))
 
     def encode(self, value: ValueT | None) -> dict[str, str]:
         """Return the labels that give a new service this value."""

@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.kit.model.problems import Problems
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.syntax import template_parser
 from swarmbus.kit.model.validation.template_limits import spec_template_limits
@@ -34,7 +35,7 @@ def allow_secret_variables(spec: ServiceSpec) -> ServiceSpec:
         return spec
     container = spec.task.container
     labels = {**container.labels, SECRET_VARIABLES_LABEL: "true"}
-    return replace(spec, task=replace(spec.task, container=replace(container, labels=labels)))
+    return replace_task(spec, container=replace(container, labels=labels))
 
 
 def are_secret_variables_allowed(task: TaskSpec) -> bool:

@@ -16,6 +16,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.ingress import ANY, LABELS, effective_port, get_routed_hostnames
 from swarmbus.kit.model.networking.port_coverage import cover_port
 from swarmbus.kit.model.networking.port_policies import list_access_controls
+from swarmbus.kit.model.spec_edits import add_labels, replace_container, replace_labels, replace_ports
 from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import Protocol, PublishMode
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
@@ -50,13 +51,13 @@ def without_domains(spec: ServiceSpec) -> ServiceSpec:
             env.remove(_TRUSTED_PROXIES)
             spec = _with_env(spec, env)
     added, port = labels.pop(DOMAINS_LABEL, "").split(), find_https_port(spec)
-    spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
+    spec = replace_labels(spec, labels)
     if not added or port is None:
         return spec
     if hosts := [each for each in _get_http(spec, port).hosts if each not in added]:
         return _with_hosts(spec, port, hosts)
     # A user may have added access controls to this port, which also cover the others.
-    return _with_ports(spec, (cover_port(each, (port,)) for each in spec.endpoint.ports if each is not port))
+    return replace_ports(spec, (cover_port(each, (port,)) for each in spec.endpoint.ports if each is not port))
 
 
 def without_maintenance(spec: ServiceSpec) -> ServiceSpec:
@@ -64,7 +65,7 @@ def without_maintenance(spec: ServiceSpec) -> ServiceSpec:
     labels = dict(spec.annotations.labels)
     for target in labels.pop(MAINTENANCE_LABEL, "").split():
         labels.pop(f"{LABELS}{target}.maintenance", None)
-    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+    return replace_labels(spec, labels)
 
 
 def find_https_port(spec: ServiceSpec) -> PortConfig | None:
@@ -81,15 +82,15 @@ def _add_domains(spec: ServiceSpec, domains: Sequence[str], earlier: PortConfig 
         if earlier and earlier.ingress.http and list_access_controls(earlier.ingress):
             http = replace(earlier.ingress.http, hosts=tuple(domains))
             port = replace(port, ingress=replace(earlier.ingress, http=http))
-        spec = _with_ports(_switch_to_http(spec), (*spec.endpoint.ports, port))
-        return _with_labels(spec, {DOMAINS_LABEL: " ".join(domains)})
+        spec = replace_ports(_switch_to_http(spec), (*spec.endpoint.ports, port))
+        return add_labels(spec, {DOMAINS_LABEL: " ".join(domains)})
     ingress = effective_port(port, spec.annotations.labels).ingress
     served = get_routed_hostnames(ingress)
     if ingress.http is None or not ingress.tls_secret or ANY in served:
         raise _build_port_error(spec, "publishes port 443 without the options host and tls", "set them, or remove it")
     if not (added := [each for each in domains if each not in served]):
         return spec
-    return _with_labels(_with_hosts(spec, port, [*ingress.http.hosts, *added]), {DOMAINS_LABEL: " ".join(added)})
+    return add_labels(_with_hosts(spec, port, [*ingress.http.hosts, *added]), {DOMAINS_LABEL: " ".join(added)})
 
 
 def _switch_to_http(spec: ServiceSpec) -> ServiceSpec:
@@ -97,11 +98,11 @@ def _switch_to_http(spec: ServiceSpec) -> ServiceSpec:
     port = _get_site_port(spec)
     if effective_port(port, spec.annotations.labels).ingress.http is not None:
         return spec
-    spec = _with_labels(spec, {f"{LABELS}{port.target_port}.http": "true", PROXY_LABEL: str(port.target_port)})
+    spec = add_labels(spec, {f"{LABELS}{port.target_port}.http": "true", PROXY_LABEL: str(port.target_port)})
     is_set = any(each.startswith(_TRUSTED_PROXIES[:-1]) for each in without_app_variables(spec).task.container.env)
     if is_set or any(effective_port(x, spec.annotations.labels).ingress.http is None for x in spec.endpoint.ports):
         return spec
-    spec = _with_labels(spec, {PROXY_LABEL: f"{port.target_port} {_TRUSTED_PROXIES}"})
+    spec = add_labels(spec, {PROXY_LABEL: f"{port.target_port} {_TRUSTED_PROXIES}"})
     return _with_env(spec, (_TRUSTED_PROXIES, *spec.task.container.env))
 
 
@@ -123,7 +124,7 @@ def _add_maintenance(spec: ServiceSpec) -> ServiceSpec:
         {str(x.target_port) for x in (_get_site_port(spec), *others) if not _get_http(spec, x).maintenance}
     )
     labels = {f"{LABELS}{each}.maintenance": "true" for each in targets}
-    return _with_labels(spec, {**labels, MAINTENANCE_LABEL: " ".join(targets)}) if targets else spec
+    return add_labels(spec, {**labels, MAINTENANCE_LABEL: " ".join(targets)}) if targets else spec
 
 
 def _list_routed_ports(spec: ServiceSpec) -> list[PortConfig]:
@@ -159,21 +160,15 @@ def _find_label(spec: ServiceSpec, port: PortConfig, option: str) -> str:
 
 def _with_hosts(spec: ServiceSpec, port: PortConfig, hosts: Sequence[str]) -> ServiceSpec:
     if label := _find_label(spec, port, "host"):
-        return _with_labels(spec, {label: ",".join(hosts)})
+        return add_labels(spec, {label: ",".join(hosts)})
     ingress = replace(port.ingress, http=replace(port.ingress.http or HttpConfig(), hosts=tuple(hosts)))
-    return _with_ports(spec, (replace(each, ingress=ingress) if each is port else each for each in spec.endpoint.ports))
-
-
-def _with_ports(spec: ServiceSpec, ports: Iterable[PortConfig]) -> ServiceSpec:
-    return replace(spec, endpoint=replace(spec.endpoint, ports=tuple(ports)))
+    return replace_ports(
+        spec, (replace(each, ingress=ingress) if each is port else each for each in spec.endpoint.ports)
+    )
 
 
 def _with_env(spec: ServiceSpec, env: Iterable[str]) -> ServiceSpec:
-    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, env=tuple(env))))
-
-
-def _with_labels(spec: ServiceSpec, labels: dict[str, str]) -> ServiceSpec:
-    return replace(spec, annotations=replace(spec.annotations, labels={**spec.annotations.labels, **labels}))
+    return replace_container(spec, env=tuple(env))
 
 
 def _build_port_error(spec: ServiceSpec, reason: str, remedy: str) -> FailedPrecondition:

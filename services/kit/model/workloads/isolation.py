@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
 
 PROCESS_ISOLATION: Final = "process"
@@ -30,7 +31,7 @@ def with_default_isolation(spec: ServiceSpec, before: ServiceSpec | None) -> Ser
     if not has_unset_isolation(spec) or (before is not None and has_unset_isolation(before)):
         return spec
     container = replace(spec.task.container, isolation=PROCESS_ISOLATION)
-    return replace(spec, task=replace(spec.task, container=container))
+    return replace_task(spec, container=container)
 
 
 def has_unset_isolation(spec: ServiceSpec) -> bool:

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Mount, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
@@ -99,7 +100,7 @@ def get_links(task: TaskSpec) -> Links:
 
 def with_links(spec: ServiceSpec, links: Links) -> ServiceSpec:
     container = replace(spec.task.container, command=prefix_links(links, spec.task.container.command))
-    return replace(spec, task=replace(spec.task, container=container))
+    return replace_task(spec, container=container)
 
 
 def find_app_directory(task: TaskSpec) -> str:

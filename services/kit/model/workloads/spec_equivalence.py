@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import (
     EndpointSpec,
     HealthCheck,
@@ -59,7 +60,7 @@ def with_secret_versions_of(spec: ServiceSpec, source: SpecVersion | ServiceSpec
     """Return a spec in which each secret that ``source`` also uses has the version that it has in ``source``."""
     container, ids = spec.task.container, {each.secret_name: each.secret_id for each in source.task.container.secrets}
     secrets = tuple(replace(each, secret_id=ids.get(each.secret_name, each.secret_id)) for each in container.secrets)
-    return replace(spec, task=replace(spec.task, container=replace(container, secrets=secrets)))
+    return replace_task(spec, container=replace(container, secrets=secrets))
 
 
 def is_task_up_to_date(task: Task, service: Service, template: SpecVersion | None) -> bool:

@@ -19,7 +19,9 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.kit.model.problems import Problems
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
+from swarmbus.kit.model.text import truncate
 from swarmbus.kit.model.value import Value
 
 STATUS_COMMAND_LABEL: Final = "swarmbus.status-command"
@@ -70,7 +72,7 @@ def with_status_command(spec: ServiceSpec, command: str) -> ServiceSpec:
     labels = {key: value for key, value in container.labels.items() if key != STATUS_COMMAND_LABEL}
     if command:
         labels[STATUS_COMMAND_LABEL] = command
-    return replace(spec, task=replace(spec.task, container=replace(container, labels=labels)))
+    return replace_task(spec, container=replace(container, labels=labels))
 
 
 def get_status_command(task: TaskSpec) -> str:
@@ -134,7 +136,7 @@ def sanitize_status_report(report: StatusReport) -> StatusReport:
 def sanitize_status_text(text: str) -> str:
     """Return text as one short line, so that it can neither control a terminal nor add a line to a notification."""
     line = " ".join(_make_printable(text).split())
-    return line if len(line) <= TEXT_LENGTH_MAX else f"{line[: TEXT_LENGTH_MAX - 1]}…"
+    return truncate(line, TEXT_LENGTH_MAX)
 
 
 def _make_printable(text: str) -> str:

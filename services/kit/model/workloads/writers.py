@@ -19,7 +19,7 @@ import re
 from typing import Final, NamedTuple
 
 from swarmbus.kit.model.objects import SpecVersion
-from swarmbus.kit.model.specs import GlobalJob, Mount, Replicated, ReplicatedJob, ServiceSpec
+from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec, is_job
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.databases import guess_engine, recognize_database
 from swarmbus.kit.model.storage.local_volumes import DOCKER, get_requested_pinning, get_volume_engine, list_source_names
@@ -175,7 +175,7 @@ def has_anti_affinity(one: ServiceSpec, other: ServiceSpec) -> bool:
 
 def is_long_running(spec: ServiceSpec) -> bool:
     """Return whether a service keeps tasks running, or starts them on demand."""
-    return not is_turned_off(spec) and not isinstance(spec.mode, ReplicatedJob | GlobalJob)
+    return not is_turned_off(spec) and not is_job(spec)
 
 
 def is_turned_off(spec: ServiceSpec) -> bool:

@@ -11,10 +11,12 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.persistent_paths import (
     PATH_PATTERN,
@@ -109,7 +111,7 @@ def read_move(task: TaskSpec) -> FileMove:
 
 def with_move(spec: ServiceSpec, move: FileMove) -> ServiceSpec:
     labels = {**spec.task.container.labels, MOVE_LABEL: msgspec.json.encode(move).decode()}
-    return replace(spec, task=replace(spec.task, container=replace(spec.task.container, labels=labels)))
+    return replace_container(spec, labels=labels)
 
 
 def find_entry(task: TaskSpec, written: WrittenPath) -> str:
@@ -146,8 +148,7 @@ def get_restored_directory(path: str) -> str:
 def format_paths(paths: Iterable[WrittenPath]) -> str:
     ordered = sorted(paths, key=lambda each: (not each.has_database, each.path))
     names = list(dict.fromkeys(sanitize_status_text(each.path) + ("" if each.is_file else "/") for each in ordered))
-    rest = len(names) - _LISTED_MAX
-    return ", ".join(names[:_LISTED_MAX]) + (f", and {rest} more" if rest > 0 else "")
+    return format_names(names, _LISTED_MAX)
 
 
 def suggest_volume(spec: ServiceSpec, paths: Iterable[WrittenPath]) -> Remedy:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.cross_origin import is_cross_origin
+from swarmbus.kit.model.text import describe_exception, format_address
 from swarmbus.kit.runtime.log import Log
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class HttpListener:
 
     async def open(self, host: str, port: int) -> None:
         """Start listening. Raises FailedPrecondition if the address can't be bound."""
-        address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        address = format_address(host, port)
         try:
             self._server = await asyncio.start_server(self._serve_connection, host, port, limit=READ_BYTES)
         except OSError as error:
@@ -91,7 +92,7 @@ class HttpListener:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     is_open = await self._handle_request(http, reader, writer)
         except (TimeoutError, OSError, h11.ProtocolError) as error:
-            self._log.debug("client connection dropped", reason=str(error) or type(error).__name__)
+            self._log.debug("client connection dropped", reason=describe_exception(error))
             writer.transport.abort()
         finally:
             self._readers.discard(writer)

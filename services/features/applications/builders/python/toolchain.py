@@ -45,7 +45,7 @@ from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.static_site import detect_mkdocs_site
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.kit.model.status.health_summary import format_count
+from swarmbus.kit.model.text import format_count, format_names
 from swarmbus.kit.model.workloads.app_variables import (
     DISABLE_FROZEN_LOCKFILE,
     PYTHON_PACKAGE_CHANGES,
@@ -54,7 +54,6 @@ from swarmbus.kit.model.workloads.app_variables import (
 from swarmbus.operations.packages.build_tools import ensure_uv
 from swarmbus.operations.packages.python_target import Target
 
-_LISTED_MAX: Final = 5
 _SERVERS: Final = {
     **{name: name for name in ("gunicorn", "uvicorn", "hypercorn", "daphne", "granian", "uwsgi")},
     "waitress-serve": "waitress",
@@ -216,10 +215,9 @@ def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterato
     if file.name == PYPROJECT:
         yield f"{file.name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
     elif loose := [package for each in resolver.read_lists(target) for package in each.list_unpinned_packages()]:
-        listed = ", ".join(loose[:_LISTED_MAX]) + (", …" if len(loose) > _LISTED_MAX else "")
         # Don't suggest `uv pip compile`. It drops private indexes, so a private name could install a public package.
         hint = "run `pipenv lock`" if file.name == "Pipfile" else "add an exact version to each, as in NAME==1.2.3"
-        yield f"{file.name} does not pin {listed}: {risk}\n  hint: {hint}"
+        yield f"{file.name} does not pin {format_names(loose)}: {risk}\n  hint: {hint}"
 
 
 _RUNS_PYTHON = re.compile(r"\bpython[\d.]*\b|\.py\b")

@@ -10,11 +10,11 @@ from swarmbus.features.applications.builders.architectures import TargetArchitec
 from swarmbus.features.applications.builders.binaries import lacks_compiler
 from swarmbus.features.applications.builders.python.distributions import get_host_architecture
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.text import format_names
 from swarmbus.operations.packages.python_target import Target
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
 
 DETAIL_LINES_MAX: Final = 6
-_NODES_LISTED_MAX: Final = 5
 _PACKAGE: Final = r"(?P<name>[a-z0-9][a-z0-9.-]*)(?:\[[^]]*\])?(?:\{[^}]*\})?(?:==(?P<version>[^\s`,]+)|[<>=!~]\S*)?"
 _NO_WHEEL: Final = (
     re.compile(rf"{_PACKAGE} ha(?:s|ve) no (?:usable )?wheels"),
@@ -124,8 +124,7 @@ def build_unusable_error(
     lines: dict[str, str] = {}
     for architecture, packages in unusable.items():
         nodes = architectures.nodes.get(architecture, ())
-        more = f" and {len(nodes) - _NODES_LISTED_MAX} more" if len(nodes) > _NODES_LISTED_MAX else ""
-        location = f"{architecture} ({', '.join(nodes[:_NODES_LISTED_MAX])}{more})" if nodes else architecture
+        location = f"{architecture} ({format_names(nodes)})" if nodes else architecture
         for each in packages:
             detail = "".join(f"\n      {line}" for line in each.detail.splitlines())
             lines[f"{each.label} {each.reason.replace('{nodes}', location or 'this computer')}"] = detail

@@ -16,7 +16,6 @@ from swarmbus.features.applications.cluster_builds.dockerfile.permission import 
 )
 from swarmbus.kit.errors import AlreadyExists, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.syntax.image_names import is_stack_name
 
 
@@ -30,7 +29,7 @@ async def _allow_dockerfile(context: Context, flags: argparse.Namespace) -> None
     client, stack = context.client, flags.stack
     if (stack is not None or flags.revoke) and not is_stack_name(stack or ""):
         raise InvalidArgument.at("APP", "must be the name of a stack", stack or "")
-    if await context.get_role() is not UserRole.ADMIN:
+    if not await context.is_admin():
         raise PermissionDenied("only admins can choose which stacks build Dockerfiles: ask an admin")
     known = await client.resources.list(Filters(kinds=(KIND,)))
     if stack is None:

@@ -13,7 +13,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.build_step import select_credentials
-from swarmbus.features.applications.builders.source_files import format_names
 from swarmbus.features.applications.cluster_builds.client import start_job
 from swarmbus.features.applications.cluster_builds.dockerfile.context_files import (
     ContextFiles,
@@ -28,6 +27,7 @@ from swarmbus.features.releases.interface.planning import DockerfileBuild
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.text import format_names
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.platforms import list_eligible_nodes
 from swarmbus.operations.images.push import PushedImage, build_cluster_image_reference

@@ -24,6 +24,7 @@ from swarmbus.features.applications.detection.manifests.model import AppManifest
 from swarmbus.features.applications.detection.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT
 from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
@@ -65,9 +66,9 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     )
     notes = databases.notes if items or not state.has_worked else []
     if items and (optional := [each.name for each in variables if each not in wanted]):
-        notes.append(f"optional variables: {_format_names(optional)}")
+        notes.append(f"optional variables: {format_names(optional, _NAMES_MAX)}")
     if unreal := [name for name, value in state.environment.items() if value.startswith("unset-")]:  # From 0.4.0.
-        notes.append(f"warning: placeholders to replace with `swarmctl env set`: {_format_names(unreal)}")
+        notes.append(f"warning: placeholders to replace with `swarmctl env set`: {format_names(unreal, _NAMES_MAX)}")
     generated = [each.name for each in manifest.variables if each.is_generated and each.name in state.defaults]
     if generated and has_old_data and not state.has_processes:
         notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")
@@ -184,11 +185,6 @@ def _plan_unknown(needs: Sequence[VariableNeed], state: AppState) -> Iterator[Se
     if values := {each.name: "VALUE" for each in needs}:
         reason = f"required by {', '.join(dict.fromkeys(each.source for each in needs))}"
         yield SetupItem(", ".join(values), reason, format_env_command(state.name, values), has_placeholder=True)
-
-
-def _format_names(names: Sequence[str]) -> str:
-    more = f", and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-    return ", ".join(names[:_NAMES_MAX]) + more
 
 
 def _plan_migration(migration: Migration | None, state: AppState, *, has_own_data: bool) -> Iterator[SetupItem]:

@@ -10,7 +10,7 @@ from swarmbus.features.applications.core.log_hints import LINE_LENGTH_MAX, list_
 from swarmbus.features.applications.detection.procfile import extract_shell_line
 from swarmbus.features.releases.interface.values import HintScope
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
@@ -24,7 +24,7 @@ async def list_migration_warnings(context: Context, stack: str, scope: HintScope
     with suppress(SwarmError):
         for service in (each for each in await list_stack_services(context, stack) if is_app_process(each.spec)):
             tasks = await context.client.services.tasks(service.id)
-            running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
+            running = (each for each in tasks if is_task_serving(each))
             if (task := min(running, key=lambda each: each.meta.created_at, default=None)) is None:
                 continue
             container = service.spec.task.container

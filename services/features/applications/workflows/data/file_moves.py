@@ -22,9 +22,10 @@ from swarmbus.features.applications.workflows.data.written_files import TaskFile
 from swarmbus.features.releases.interface.deploying import plan_process_changes
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import Availability, FailureAction, NodeState, TaskState
+from swarmbus.kit.model.states import Availability, FailureAction, TaskState
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.persistent_paths import build_mount, get_entry_path
@@ -53,7 +54,7 @@ async def list_volumes(context: Context, app: str, entries: Sequence[str]) -> di
 async def check_node(context: Context, node_id: NodeId, volumes: Mapping[str, LocalVolume]) -> None:
     """Raise FailedPrecondition unless tasks with these volumes can run on the node that has the files."""
     node, name = await context.client.nodes.get(node_id), (await context.fetch_node_names())[node_id]
-    if node.status.state is not NodeState.READY or node.spec.availability is not Availability.ACTIVE:
+    if not is_node_ready(node) or node.spec.availability is not Availability.ACTIVE:
         error = FailedPrecondition(f"the files are on node {name}, which doesn't accept tasks")
         error.add_note(f"once it is up, run `swarmctl node activate {name}`, and try again")
         raise error

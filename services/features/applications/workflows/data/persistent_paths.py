@@ -13,7 +13,7 @@ from swarmbus.features.releases.interface.planning import follow_fingerprint
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
-from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.workloads import persistent_paths as model
@@ -99,7 +99,7 @@ async def apply_persistent_paths(
 
 async def store_persistent_paths(context: Context, app: str, entries: Sequence[str]) -> bool:
     """Add entries to the variable, without approving an operator's value. Return whether any was new."""
-    is_admin = await context.get_role() is UserRole.ADMIN
+    is_admin = await context.is_admin()
 
     def change(old: AppVariables) -> AppVariables:
         stored = parse_persistent_paths(old.values.get(PERSISTENT_PATHS, "").split(","))
@@ -125,7 +125,7 @@ def extend_persistent_paths(stack: str, spec: ServiceSpec, entries: Sequence[str
     sources = {model.build_mount(stack, get_entry_path(x) if x.startswith("/") else "").source for x in own}
     mounts = tuple(each for each in container.mounts if each.source not in sources)
     env = tuple(each for each in container.env if not each.startswith("SWARMBUS_PERSISTENT_DIRS="))
-    bare = replace(spec, task=replace(spec.task, container=replace(container, mounts=mounts, env=env)))
+    bare = replace_task(spec, container=replace(container, mounts=mounts, env=env))
     return follow_fingerprint(spec, with_persistent_paths(stack, bare, parse_persistent_paths((*own, *entries))))
 
 

@@ -17,6 +17,7 @@ from swarmbus.kit.errors import InvalidArgument, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.task_reports import SEARCH_FILES_COMMAND
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads import written_files as model
@@ -73,7 +74,7 @@ class TaskFiles(NamedTuple):
 
 def _is_running(task: Task) -> bool:
     is_started = task.status.state is TaskState.RUNNING or (task.status.state is TaskState.STARTING and task.status.pid)
-    return bool(is_started) and task.desired_state <= TaskState.COMPLETE
+    return bool(is_started) and is_task_active(task)
 
 
 async def list_running_tasks(context: Context, service: Service) -> list[Task]:

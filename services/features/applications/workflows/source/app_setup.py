@@ -143,7 +143,7 @@ class SetupOffer:
             examples = await asyncio.to_thread(read_example_settings, directory)
             known = collect_environment(app.file, stack, app.programs)
             self._examples = {name: value for name, value in examples.items() if name not in known}
-            if stack.variables.unapproved and await context.get_role() is UserRole.ADMIN:
+            if stack.variables.unapproved and await context.is_admin():
                 plan = plan._replace(items=tuple(_without_approval(each, stack.variables) for each in plan.items))
         except Exception as error:  # A bug in the detection must not fail a working deployment.
             if self._is_accepted or isinstance(error, Unavailable):
@@ -303,7 +303,7 @@ async def _has_address_of_operator(context: Context, file: StackFile, stack: Sta
     """Return whether a generated stack file has copied the site's port from a spec that an operator could edit."""
     site = find_site(file.services)
     current = None if site is None else stack.specs.get(site.annotations.name)
-    if site is None or current is None or await context.get_role() is not UserRole.ADMIN:
+    if site is None or current is None or not await context.is_admin():
         return False
     if site.task.driver == "process" != current.task.driver:  # A container's port is not copied to a native process.
         return False
@@ -336,7 +336,7 @@ async def _store(
     """Store entries that no other command has changed since they were planned. ``untrusted`` ones stay unapproved."""
     if not values:
         return
-    is_admin = await context.get_role() is UserRole.ADMIN
+    is_admin = await context.is_admin()
     unapproved = (*_list_derived(stack.variables, values), *untrusted) if is_admin else tuple(values)
     changes = VariableChanges(values=dict(values), unapproved=unapproved)
 

@@ -40,6 +40,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.generated_secrets import select_trusted_specs
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
+from swarmbus.kit.model.spec_edits import replace_ports
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import (
     PROGRAM,
@@ -217,6 +218,6 @@ def _get_current_scaling(
             spec = replace(spec, metrics={})
         # The same applies to a login service or a trusted proxy. ``check_dropped_settings`` reports their loss.
         if is_native and spec.task.driver != "process":
-            spec = replace(spec, endpoint=replace(spec.endpoint, ports=()))
+            spec = replace_ports(spec, ())
         specs[service.name.removeprefix(f"{name}_")] = spec
     return specs

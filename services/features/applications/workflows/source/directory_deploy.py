@@ -66,6 +66,7 @@ from swarmbus.kit.errors import (
     SwarmError,
 )
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PROGRAM, is_app_process
 from swarmbus.kit.model.workloads.persistent_paths import list_persistent_paths
@@ -240,7 +241,7 @@ def _with_origin_labels(
         if spec.annotations.name not in file.builds:
             return spec
         labels = {PROGRAM: label, **spec.annotations.labels}
-        return replace(spec, annotations=replace(spec.annotations, labels=labels))
+        return replace_labels(spec, labels)
 
     return replace(file, services=tuple(map(with_label, file.services)))
 

@@ -13,14 +13,13 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from msgspec.structs import replace
-
 from swarmbus.features.applications.detection.manifests.app_json import APP_JSON
 from swarmbus.features.applications.detection.manifests.model import APP_NAME, AppManifest
 from swarmbus.features.applications.detection.manifests.reader import MANIFEST_FILES, read_app_manifest
 from swarmbus.features.releases.interface.stacks import has_only_failed
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
@@ -86,6 +85,4 @@ def decide_adoption(manifest: AppManifest, label: str, service: str, *, is_first
 def with_manifest_label(spec: ServiceSpec, label: str) -> ServiceSpec:
     if not label or not is_app_process(spec):
         return spec
-    return replace(
-        spec, annotations=replace(spec.annotations, labels={**spec.annotations.labels, MANIFEST_LABEL: label})
-    )
+    return add_labels(spec, {MANIFEST_LABEL: label})

@@ -21,10 +21,12 @@ from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
 from swarmbus.kit.model.objects import Endpoint, Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.security.generated_secrets import retain_generated_secrets
+from swarmbus.kit.model.spec_edits import replace_ports
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
+from swarmbus.kit.model.text import bracket_host
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.chosen_port import find_site, with_chosen_port
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
@@ -107,7 +109,7 @@ async def _with_address(
     ingress = effective_port(port, site.annotations.labels).ingress
     if stack.is_preview and not (ingress.sni or (ingress.http and ingress.http.hosts)):
         port = replace(port, published_port=0)
-    site = replace(site, endpoint=replace(site.endpoint, ports=(port,)))
+    site = replace_ports(site, (port,))
     number = with_chosen_port([site], stack.variables.environment)[0].endpoint.ports[0].published_port
     current = next((each.endpoint for each in existing if each.name == site.annotations.name), None)
     if not number and current is not None and any(not each.published_port for each in current.spec.ports):
@@ -122,7 +124,7 @@ async def _with_address(
     if address is None or not address.host or WILDCARD in address.host:
         return state
     return state._replace(
-        host=f"[{address.host}]" if ":" in address.host else address.host,
+        host=bracket_host(address.host),
         url=f"{address.scheme}://{replace(address, is_http=True).authority}{address.path.rstrip('/')}",
         chosen_port=chosen,
         has_named_host=bool(list_hostnames(ingress)),

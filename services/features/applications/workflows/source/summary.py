@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.status.health_summary import format_count
+from swarmbus.kit.model.text import format_count
 
 _PORT: Final = re.compile(r"\$\{?PORT\b")
 _SHELLS: Final = frozenset({"sh", "ash", "bash", "dash", "fish", "ksh", "zsh"})

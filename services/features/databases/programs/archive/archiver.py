@@ -55,6 +55,7 @@ from swarmbus.features.databases.programs.archive.wal_stream import WalStream
 from swarmbus.features.databases.task_contract import ARCHIVE_FACT, STATUS_FILE, ArchiverSettings, Program
 from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.model.workloads.task_reports import StatusReport, encode_status_report
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import write_atomic
@@ -525,5 +526,5 @@ def _describe_error(get_result: Callable[[], object]) -> str:
     try:
         get_result()
     except (SwarmError, OSError) as error:
-        return str(error) or type(error).__name__
+        return describe_exception(error)
     return ""

@@ -47,6 +47,7 @@ from swarmbus.features.databases.programs.server.volume import (
 from swarmbus.features.databases.records import APP_ROLE, EmptyOrigin, Engine
 from swarmbus.features.databases.task_contract import APPEND_DIRECTORY, CONNECTIONS_FACT, SIZE_FACT, VERSION_FACT
 from swarmbus.kit.errors import DataLoss, InvalidArgument, SwarmError, Unavailable
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
 _MANIFEST: Final = f"{APPEND_DIRECTORY}/appendonly.aof.manifest"
@@ -155,7 +156,7 @@ def configure(task: ServerTask, old: TaskConfiguration, new: TaskConfiguration) 
 
 def list_sessions(task: ServerTask) -> str:
     lines = _run_as_admin(task, "client", "list").splitlines()
-    clients = (dict(field.partition("=")[::2] for field in line.split()) for line in lines)
+    clients = (parse_assignments(line.split()) for line in lines)
     return json.dumps(
         [
             {

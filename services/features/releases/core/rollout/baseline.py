@@ -11,10 +11,11 @@ from swarmbus.features.releases.core.rollout.limits import list_checked_ports
 from swarmbus.features.releases.core.rollout.precedent import Precedent
 from swarmbus.features.releases.records import ReleasePlan, ReleaseStatus
 from swarmbus.kit.convergence.tracker import Convergence
+from swarmbus.kit.model.liveness import is_node_ready, is_task_serving
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.port_responses import BASELINE_TIMEOUT_S, HttpResult, Reach
 from swarmbus.kit.model.published_addresses import list_published_addresses
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import has_recently_restarted
 from swarmbus.kit.model.workloads.completion import is_migration, is_unscheduled_job
 from swarmbus.kit.model.workloads.scaling import get_canary_status
@@ -23,11 +24,11 @@ from swarmbus.kit.model.workloads.scaling import get_canary_status
 def plan_baseline_probes(plan: ReleasePlan, snapshot: Snapshot) -> Iterator[Probe]:
     """Yield the checks that the new version will get, for the version that runs now."""
     nodes = snapshot.nodes or {}
-    ready = {each.id for each in nodes.values() if each.status.state is NodeState.READY}
+    ready = {each.id for each in nodes.values() if is_node_ready(each)}
     for step in (each for each in plan.steps if each.name in snapshot.services):
         service = snapshot.services[step.name]
         tasks = (each for each in snapshot.tasks.get(step.name, ()) if each.node_id in ready)
-        running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
+        running = (each for each in tasks if is_task_serving(each))
         task = min(
             running, key=lambda each: each.meta.created_at, default=None
         )  # Another release may hold a newer one.

@@ -9,9 +9,9 @@ from swarmbus.features.releases.core.rollout.events import Action, Note, Snapsho
 from swarmbus.features.releases.records import PlanAction, ReleasePlan
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import has_process, is_task_active
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,
@@ -89,4 +89,4 @@ def _may_be_migrating(task: Task, spec: ServiceSpec, snapshot: Snapshot) -> bool
 
 
 def _is_running(task: Task) -> bool:
-    return TaskState.STARTING <= task.status.state <= TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE
+    return has_process(task) and is_task_active(task)

@@ -47,9 +47,10 @@ from swarmbus.kit.convergence.tracker import Convergence
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.port_responses import HttpResult, Reach
-from swarmbus.kit.model.specs import Global, GlobalJob, ReplicatedJob
+from swarmbus.kit.model.specs import Global, is_job
 from swarmbus.kit.model.states import FailureAction, NodeState, RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import format_occurrence_count
 from swarmbus.kit.model.status.issues import describe_finding
@@ -412,7 +413,7 @@ class ServiceRelease:
         elif progress.ended:
             state.changed_at = now
             if isinstance(state, Converging):
-                running = (each for each in tasks if each.status.state is each.desired_state is TaskState.RUNNING)
+                running = (each for each in tasks if is_task_serving(each))
                 watched = frozenset(() if progress.job else (each.id for each in running))
                 self._has_passed = self.task_checks is not None and watched <= self.task_checks.passed
                 checks, self.task_checks = state.checks or Checks(), None
@@ -507,7 +508,7 @@ class ServiceRelease:
         ):
             return
         watched = [each for each in tasks if each.id in state.watched]
-        running = [each for each in watched if each.status.state is each.desired_state is TaskState.RUNNING]
+        running = [each for each in watched if is_task_serving(each)]
         has_exited = any(each.status.state is TaskState.COMPLETE for each in watched)
         if crashes.total > count or (state.watched and not running and not has_exited):
             self._watch_again(state, now, is_crash=crashes.total > count)
@@ -560,7 +561,7 @@ class ServiceRelease:
         if checks.ports is None:
             checks.ports = self._create_port_checks(state.version, snapshot)
         active = [each for each in tasks if each.desired_state <= TaskState.RUNNING and not each.status.state.terminal]
-        active = [] if isinstance(service.spec.mode, ReplicatedJob | GlobalJob) else active
+        active = [] if is_job(service.spec) else active
         targets = _list_targets(snapshot, active)
         errors, limit_s = self._find_errors(state.version, targets, others)
         failure = checks.ports.find_failure(can_retry=bool(active))
@@ -654,9 +655,7 @@ def _get_node_state(snapshot: Snapshot, task: Task) -> NodeState | None:
 
 def is_reachable(snapshot: Snapshot, task: Task) -> bool:
     """Return whether a task runs, on a node that isn't restarting or looking for a new leader."""
-    return (
-        task.status.state is task.desired_state is TaskState.RUNNING and _get_node_state(snapshot, task) not in _ABSENT
-    )
+    return is_task_serving(task) and _get_node_state(snapshot, task) not in _ABSENT
 
 
 def _can_restart(service: Service, tasks: Sequence[Task]) -> bool:

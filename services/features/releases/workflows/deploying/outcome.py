@@ -9,8 +9,8 @@ from swarmbus.features.releases.core.steps import has_step_result
 from swarmbus.features.releases.records import PlanAction, Release, ReleasePlan, ReleaseState, ReleaseStatus
 from swarmbus.kit.messages.control import Filters, TaskList
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.liveness import is_node_ready, is_task_serving
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,
@@ -30,7 +30,7 @@ async def describe_failed_release(context: Context, plan: ReleasePlan, status: R
     if not services or status.state is ReleaseState.SUPERSEDED:
         return []
     listed = await context.client.tasks.list_with_specs(Filters(service_ids=tuple(each.id for each in services)))
-    ready = {each.id for each in await context.client.nodes.list() if each.status.state is NodeState.READY}
+    ready = {each.id for each in await context.client.nodes.list() if is_node_ready(each)}
     history = await context.client.releases.list(plan.stack)
     is_first = all(step.old is None for step in plan.all_steps) or (
         bool(history) and not any(map(_has_worked, history))
@@ -65,7 +65,7 @@ def _describe(
     if others := [name for name in down if name not in sites]:
         yield f"these services are down: {', '.join(others)}"
     new = lasting.keys() if is_first else remaining & {step.name for step in changed if step.old is None}
-    served = {each.service_id for each in listed.tasks if _is_running(each) and each.node_id in ready}
+    served = {each.service_id for each in listed.tasks if is_task_serving(each) and each.node_id in ready}
     live = sorted(name for name in new if name not in down and lasting[name].id in served)
     if live:
         yield f"these new services are live: {', '.join(_format_with_ports(lasting[name]) for name in live)}"
@@ -111,12 +111,8 @@ def _runs_to_completion(service: Service, listed: TaskList) -> bool:
     return (
         may_be_migration
         and len({each.spec_version for each in tasks}) == 1
-        and not any(_is_running(each) for each in tasks)
+        and not any(is_task_serving(each) for each in tasks)
     )
-
-
-def _is_running(task: Task) -> bool:
-    return task.status.state is task.desired_state is TaskState.RUNNING
 
 
 def _is_down(service: Service, listed: TaskList, ready: Container[NodeId], *, has_failed: bool) -> bool:
@@ -124,5 +120,5 @@ def _is_down(service: Service, listed: TaskList, ready: Container[NodeId], *, ha
     if not is_long_running(service.spec) or is_asleep(service):
         return False
     templates = {each.version: each for each in listed.specs if each.service_id == service.id}
-    running = (x for x in listed.tasks if x.service_id == service.id and _is_running(x) and x.node_id in ready)
+    running = (x for x in listed.tasks if x.service_id == service.id and is_task_serving(x) and x.node_id in ready)
     return all(has_failed and is_task_up_to_date(each, service, templates.get(each.spec_version)) for each in running)

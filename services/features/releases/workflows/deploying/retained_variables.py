@@ -14,13 +14,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from msgspec.structs import replace
-
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config, Service
 from swarmbus.kit.model.security.generated_secrets import collect_generated_secrets
-from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ConfigSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
@@ -59,7 +57,7 @@ async def prepare_removal(context: Context, app: str, services: Sequence[Service
         return False
     if not (has_retained or any(_list_data(services, stored)) or await _has_unused_data(context, app)):
         return False
-    is_admin, admin_only = await context.get_role() is UserRole.ADMIN, await fetch_admin_only(context, sources)
+    is_admin, admin_only = await context.is_admin(), await fetch_admin_only(context, sources)
     is_trusted = all(admin_only.describe(each, is_current=True) for each in sources)
     is_trusted = is_trusted or (is_admin and not await describe_operator_access(context, app))
 
@@ -113,7 +111,7 @@ def _without_attachments(stored: AppVariables) -> AppVariables:
 
 async def retain_variables(context: Context, app: str, services: Sequence[Service], *, has_files: bool) -> None:
     """Record the data of the removed services, and report the variables. Detach the databases, to allow ``db rm``."""
-    note, is_admin = context.output.print_to_stderr, await context.get_role() is UserRole.ADMIN
+    note, is_admin = context.output.print_to_stderr, await context.is_admin()
     try:
         _, known = await _find_record(context, app)
         if has_files:
@@ -125,7 +123,7 @@ async def retain_variables(context: Context, app: str, services: Sequence[Servic
 
         def with_data(spec: ConfigSpec) -> ConfigSpec:
             labels = {**spec.annotations.labels, DATA_LABEL: " ".join(data)}
-            return replace(spec, annotations=replace(spec.annotations, labels=labels))
+            return replace_labels(spec, labels)
 
         await context.client.configs.update(record.id, with_data)
     except SwarmError as error:

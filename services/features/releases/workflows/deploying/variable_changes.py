@@ -25,7 +25,6 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.attachments import describe_entry
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.paused_activities import is_rehearsal
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
@@ -92,7 +91,7 @@ async def release_changes(
     ``old`` has the variables before the changes, and ``source`` names the command in the release history.
     """
     context, note = deployment.context, deployment.context.output.print_to_stderr
-    is_admin = await context.get_role() is UserRole.ADMIN
+    is_admin = await context.is_admin()
 
     async def has_only_jobs() -> bool:
         return all(is_unscheduled_job(each.spec) for each, _ in await plan_specs(old))

@@ -26,9 +26,9 @@ from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.security.app_sharing import format_share_command
 from swarmbus.kit.model.specs import Platform, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax import image_names
 from swarmbus.kit.model.syntax.value_parsing import format_transfer_size
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.context import Context
 from swarmbus.operations.images import push

@@ -18,7 +18,7 @@ from swarmbus.features.releases.core.references import refers_to
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.kit.model.networking.port_policies import get_login_service_names
-from swarmbus.kit.model.specs import Dependency, GlobalJob, ReplicatedJob, ServiceSpec
+from swarmbus.kit.model.specs import Dependency, ServiceSpec, is_job
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.syntax.image_names import split_image
@@ -154,9 +154,7 @@ def _find_backing_services(
     return [
         name
         for name, spec in specs.items()
-        if not isinstance(spec.mode, ReplicatedJob | GlobalJob)
-        and app.isdisjoint((name, *needs[name]))
-        and may_be_used(name)
+        if not is_job(spec) and app.isdisjoint((name, *needs[name])) and may_be_used(name)
     ]
 
 

@@ -31,6 +31,7 @@ from swarmbus.kit.model.objects import Network, Service
 from swarmbus.kit.model.scaling_specs import CanaryStep, ScaleTarget
 from swarmbus.kit.model.security.registry_logins import is_same_registry
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import (
     ContainerSpec,
     Dependency,
@@ -41,11 +42,11 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.status.health_summary import format_count
 from swarmbus.kit.model.syntax.flatten import flatten_json
 from swarmbus.kit.model.syntax.image_names import format_image
 from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format_replica_range, format_target
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
@@ -255,7 +256,7 @@ def _plan_service_step(
             f"service {name} is {modes}, and the mode cannot change: run `swarmctl service rm {name}` first"
         )
     spec = _merge_with_current(_without_untrusted_values(old.spec) if name in promoted else old.spec, wanted)
-    off = replace(spec, task=replace(spec.task, networks=()))
+    off = replace_task(spec, networks=())
     joins_later = name in by_default and is_same_work(old.spec, off)
     spec = off if joins_later else spec
     stays = spec == old.spec

@@ -54,6 +54,7 @@ from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service
 from swarmbus.kit.model.retained_objects import describe_retained_objects
 from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.security.generated_secrets import retain_generated_secrets, select_trusted_specs
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
@@ -224,7 +225,7 @@ class DeploymentPlanner:
         def with_variables(spec: ServiceSpec) -> ServiceSpec:
             if (current := processes.get(spec.annotations.name)) is not None:
                 labels = {PROGRAM: current.annotations.labels[PROGRAM], **spec.annotations.labels}
-                spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
+                spec = replace_labels(spec, labels)
                 spec = keep_chosen_size(spec, current, is_generated=bool(file.retired))
             trusted = select_trusted_specs(spec, processes.values(), variables.values, admin_only)
             return add_variables(retain_generated_secrets(spec, trusted), variables, admin_only)

@@ -43,7 +43,6 @@ from swarmbus.kit.model.port_protections import describe_kept_protections, keep_
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.security.registry_logins import find_repository_login, is_same_registry, with_login
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.syntax.image_names import is_immutable_reference
@@ -198,11 +197,7 @@ async def _plan_restore(
     recorded = await keep_confinement(context, target.stack, recorded, current)
     admin_only, advice = await fetch_admin_only(context, recorded.values()), _format_redeploy_hint(number, target)
     untrusted = _find_untrusted(admin_only, recorded, current, payloads)
-    if (
-        untrusted
-        and await context.get_role() is UserRole.ADMIN
-        and (reason := await describe_operator_access(context, target.stack))
-    ):
+    if untrusted and await context.is_admin() and (reason := await describe_operator_access(context, target.stack)):
         error = FailedPrecondition(f"cannot roll back, because {untrusted} would become admin-only, and {reason}")
         error.add_note(advice)
         raise error

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from swarmbus.features.releases.core.rollout.rollback import may_have_converted_data
 from swarmbus.features.releases.records import PlanAction, ReleaseState
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
@@ -19,6 +17,7 @@ from swarmbus.kit.model.rollback_data import (
     describe_rollback_data,
     keep_current_data,
 )
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.writers import (
@@ -69,7 +68,7 @@ class RollbackGuard:
             f"warning: {service.name} keeps its last working image, which may have converted its data; to restore the "
             f"earlier one, {self._remedy}"
         )
-        return replace(spec, task=replace(spec.task, container=replace(spec.task.container, image=image)))
+        return replace_container(spec, image=image)
 
     async def _is_image_unproven(self, service: Service) -> bool:
         """Return whether no task shows that a service's current image works.

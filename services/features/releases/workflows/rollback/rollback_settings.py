@@ -25,7 +25,6 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.kit.model.attachment_keys import is_variable_key, parse_request_key
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.admin_only import AdminOnly
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges
 from swarmbus.kit.model.workloads.persistent_paths import list_dropped_paths, list_persistent_paths
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale
@@ -91,7 +90,7 @@ async def roll_back_settings(
     processes = await list_lasting_processes(context, app)
     if not processes or any(_has_unrecorded_image(each, history) for each in processes):
         return None
-    is_admin, stored = await context.get_role() is UserRole.ADMIN, await fetch_variables(context.client, app)
+    is_admin, stored = await context.is_admin(), await fetch_variables(context.client, app)
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
     earlier, undone = _EarlierSettings(stored, processes, admin_only), []
     for each in candidates:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from swarmbus.features.releases.workflows.stack.versions import PLATFORMS, PROGRAM, VERSIONS
 from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.workloads.app_domains import without_domains
@@ -39,7 +40,7 @@ def with_fingerprint(spec: ServiceSpec, fingerprint: str) -> ServiceSpec:
     labels = {name: value for name, value in spec.annotations.labels.items() if name != DEPLOYED_LABEL}
     if fingerprint:
         labels |= {DEPLOYED_LABEL: fingerprint}
-    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+    return replace_labels(spec, labels)
 
 
 def get_stored_fingerprint(spec: ServiceSpec) -> str:

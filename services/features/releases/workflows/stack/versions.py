@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from msgspec.structs import replace
-
 from swarmbus.client.images import with_image
 from swarmbus.kit.errors import NotFound
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import Platform, ServiceSpec
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry, split_image
 from swarmbus.kit.model.workloads.app_variables import PROGRAM as PROGRAM
@@ -40,14 +39,14 @@ def build_version_labels(old: ServiceSpec, image: str) -> dict[str, str]:
 
 def without_version_labels(spec: ServiceSpec) -> ServiceSpec:
     labels = {key: value for key, value in spec.annotations.labels.items() if key not in {VERSIONS, PLATFORMS}}
-    return replace(spec, annotations=replace(spec.annotations, labels=labels))
+    return replace_labels(spec, labels)
 
 
 def rolled_back_spec(spec: ServiceSpec, image: str) -> ServiceSpec:
     """Return the spec with a previous version of its application, restricted to that version's platforms."""
     platforms = _get_platforms_by_tag(spec).get(split_image(image)[1])
     labels = {**spec.annotations.labels, PLATFORMS: _build_platforms_label(spec, _version_history(spec))}
-    spec = replace(spec, annotations=replace(spec.annotations, labels=labels))
+    spec = replace_labels(spec, labels)
     chosen = spec.task.placement.platforms if platforms is None else _parse_platforms(platforms)
     return with_image(spec, image, chosen)
 

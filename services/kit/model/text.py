@@ -1,0 +1,41 @@
+"""Formats the parts that many messages share, and splits ``NAME=VALUE`` entries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+
+def format_count(number: int, noun: str) -> str:
+    """Format a count with its noun: 1 task, 2 tasks."""
+    return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def format_names(names: Iterable[str], limit: int = 5, separator: str = ", ") -> str:
+    """Join the first names, and count the others: a, b, and 3 more."""
+    listed = list(names)
+    if len(listed) > limit:
+        listed[limit:] = [f"and {len(listed) - limit} more"]
+    return separator.join(listed)
+
+
+def truncate(text: str, limit: int) -> str:
+    return text if len(text) <= limit else f"{text[: limit - 1]}…"
+
+
+def describe_exception(error: BaseException) -> str:
+    """Return an exception's message, or the name of its type if it has none."""
+    return str(error) or type(error).__name__
+
+
+def bracket_host(host: str) -> str:
+    """Return a host as a URL has it, with an IPv6 address in brackets."""
+    return f"[{host}]" if ":" in host else host
+
+
+def format_address(host: str, port: int) -> str:
+    return f"{bracket_host(host)}:{port}"
+
+
+def parse_assignments(entries: Iterable[str]) -> dict[str, str]:
+    """Return the values of ``NAME=VALUE`` entries. The last one counts, and one without ``=`` has an empty value."""
+    return dict(entry.partition("=")[::2] for entry in entries)
