@@ -1,12 +1,12 @@
-# Container image for a swarmbus node. BASE can be any image with Python 3.11 or newer and pip. Dependencies that it
+# Container image for a swarmbus node. BASE can be any image with Python 3.15 or newer and pip. Dependencies that it
 # already contains aren't downloaded.
 #
 #     docker build -t swarmbus .
-#     docker build -t swarmbus --build-arg BASE=registry.example/python:3.12 .
+#     docker build -t swarmbus --build-arg BASE=registry.example/python:3.15 .
 #
 # The default tag follows Python and Debian updates. To build from the same files every time, specify a digest:
-# BASE=python:3.11-slim@sha256:…
-ARG BASE=python:3.11-slim
+# BASE=python:3.15-slim@sha256:…
+ARG BASE=python:3.15-slim
 FROM ${BASE}
 
 # Native processes need bubblewrap, and a container that may create namespaces, unless SWARMBUS_ALLOW_UNSANDBOXED is set.

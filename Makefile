@@ -1,4 +1,4 @@
-# `make demo` and `make test` need only Python 3.11 or newer with its venv module.
+# `make demo` and `make test` need only Python 3.15 or newer with its venv module.
 # docs/internals/testing.md describes the test targets.
 PYTHON ?= python3
 VENV ?= .venv

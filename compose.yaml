@@ -24,7 +24,7 @@ services:
     build:
       context: .
       args:
-        BASE: ${SWARM_BASE:-python:3.11-slim}
+        BASE: ${SWARM_BASE:-python:3.15-slim}
     hostname: manager1
     command: first --advertise-remote-api manager1:4242
     ports:

@@ -124,15 +124,9 @@ def serve(supervisor: socket.socket) -> None:
     gc.freeze()
     # Empty the type cache before forking. Otherwise, a forked process that replaced an entry would write to the cached
     # name, which copies a shared memory page.
-    clear_type_cache()
+    sys._clear_internal_caches()
     while name := supervisor.recv(NAME_BYTES_MAX).decode():
         supervisor.send(f"{name} {_fork_process(name, supervisor)}".encode())
-
-
-def clear_type_cache() -> None:
-    """Clear Python's type attribute cache. Python 3.13 renamed the function that does this."""
-    clear = getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache
-    clear()
 
 
 def _fork_process(name: str, supervisor: socket.socket) -> int:

@@ -59,8 +59,7 @@ async def tls_server(
     finally:
         server.close()
         for writer in writers:
-            with suppress(AttributeError):  # before Python 3.11.3, a transport that was closed twice has no protocol
-                writer.transport.abort()
+            writer.transport.abort()
         await server.wait_closed()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from compression import zstd
 import json
 import os
 import re
@@ -16,11 +17,6 @@ from typing import Final, NamedTuple
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.runtime.elf_edits import strip_debug_sections
 from swarmbus.kit.runtime.tar_stream import HARD_LINK, SYMBOLIC_LINK, TarMember, read_tar_stream
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 _ENTRY_POINT: Final = re.compile(r"(\w[\w.+-]*)\s*=\s*([\w.]+)\s*:\s*(\w+)([\w.]*)")
 

@@ -28,7 +28,7 @@ CONNECT_TIMEOUT_S = 10
 """Applies unless the user's configuration sets ``ConnectTimeout``."""
 KEEPALIVE_S = 5
 """The interval between keepalive messages. ssh exits after four intervals without a response."""
-PYTHON_MIN = (3, 11)
+PYTHON_MIN = (3, 15)
 NO_PYTHON = 127
 """The exit code of the command if the host has no usable Python."""
 _OVERRIDES = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from compression import zstd
 import asyncio
 import contextlib
 import hashlib
@@ -221,10 +222,6 @@ def test_incomplete_http2_request_headers_time_out(tmp_path: Path) -> None:
 
 def test_compression_prefers_zstd_and_never_delays_streams(tmp_path: Path) -> None:
     assert list(load_codings()) == [b"zstd", b"gzip"]
-    try:
-        zstd = import_installed("compression.zstd")
-    except ImportError:
-        zstd = import_installed("backports.zstd")
 
     async def scenario() -> None:
         async with file_site(tmp_path, compress=True) as (_, port, _task), http2_client(port) as client:

@@ -201,12 +201,12 @@ def run(work: Callable[[TaskdHarness], Coroutine[None, None, None]], *, user: in
 
 
 def interpreter_for(user: int) -> str:
-    """Return a Python 3.11 or later that a user can run, or an empty string.
+    """Return a Python 3.15 or later that a user can run, or an empty string.
 
     Interpreters in a home directory are often inaccessible.
     """
     for path in (os.path.realpath(sys.executable), "/usr/bin/python3"):
-        check = (path, "-I", "-S", "-c", "import sys; sys.exit(sys.version_info < (3, 11))")
+        check = (path, "-I", "-S", "-c", "import sys; sys.exit(sys.version_info < (3, 15))")
         with suppress(OSError):
             if (
                 subprocess.run(

@@ -68,8 +68,8 @@ class CompressionScheduler:
 def load_codings() -> dict[bytes, Callable[[], Encoder]]:
     """Return the available content codings, in order of preference."""
     try:
-        zstd = import_installed("compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd")
-    except ImportError as error:
+        from compression import zstd  # noqa: PLC0415 - only ports with compression need it
+    except ImportError as error:  # Python can be built without it.
         sys.stderr.write(f"zstd is unavailable, so responses are compressed with gzip only: {error}\n")
         return {b"gzip": _create_gzip_encoder}
     return {b"zstd": partial(_create_zstd_encoder, zstd), b"gzip": _create_gzip_encoder}

@@ -12,7 +12,7 @@ PACKAGE_PATH_VARIABLE = "SWARMBUS_PLANE_PACKAGES"
 
 
 def import_installed(name: str) -> ModuleType:
-    """Import a module from the standard library or from the gateway's installed packages. Raises ImportError."""
+    """Import a module from the gateway's installed packages. Raises ImportError."""
     for directory in os.environ.get(PACKAGE_PATH_VARIABLE, "").split(os.pathsep):
         if directory and directory not in sys.path:
             sys.path.append(directory)
