@@ -26,10 +26,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [demo test]
-        python: ["3.11", "3.12", "3.13", "3.14"]
-        include:
-          - {target: check, python: "3.11"}
+        target: [demo test, check]
+        python: ["3.15"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -45,7 +43,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: python -m pip install --editable ".[test]"
       - run: python -m pytest --noconftest tests/shell/cli/test_macos_client.py
 
@@ -62,7 +60,7 @@ jobs:
       image: debian:12
       options: --privileged --volume /tmp
     steps:
-      - run: apt-get update && apt-get install -y bzip2 ca-certificates curl git make python3-venv
+      - run: apt-get update && apt-get install -y bzip2 ca-certificates curl git make python3
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # The upgrade tests run earlier releases from the history.
@@ -71,7 +69,8 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make test-deps test-full SHARD=${{ matrix.shard }}/6
+      - run: micromamba create -y -q -p /opt/python -c conda-forge python=3.15
+      - run: make test-deps test-full PYTHON=/opt/python/bin/python3 SHARD=${{ matrix.shard }}/6
 
   explore:
     name: make explore
@@ -82,7 +81,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make explore
       - name: Show the seeds to commit
         if: failure()

@@ -13,7 +13,7 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from swarmbus.kit import portable
 from swarmbus.kit.errors import FailedPrecondition
@@ -25,7 +25,6 @@ PATH_ONLY: Final = portable.O_PATH | os.O_NOFOLLOW
 _COPIED_ATTRIBUTES: Final = ("user.", "trusted.", "security.", "system.posix_acl_")
 _HOST_ATTRIBUTES: Final = ("security.selinux", "security.SMACK64", "security.ima", "security.evm", "trusted.SGI_")
 """Extended attributes that aren't copied: host-specific security labels and signatures, and XFS's aliases for ACLs."""
-T = TypeVar("T")
 
 
 class Inode:
@@ -119,7 +118,7 @@ class Inode:
                 return None
             raise
 
-    def _call_with_owner_permissions(self, action: Callable[[], T]) -> T | None:
+    def _call_with_owner_permissions[T](self, action: Callable[[], T]) -> T | None:
         """Run one system call, temporarily adding permissions if the inode's mode denies access to its own owner.
 
         Changing the mode could race with a chmod by a running task. Therefore, if access is denied while tasks may

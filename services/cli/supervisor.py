@@ -57,7 +57,7 @@ class _Parser(CheckingParser):
     def __init__(self, **settings: Any) -> None:
         super().__init__(formatter_class=create_help_formatter, allow_abbrev=False, **settings)
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         return format_help_page(self)
 
     def error(self, message: str) -> NoReturn:

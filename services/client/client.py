@@ -225,7 +225,7 @@ class Client:
         since: float = 0.0,
         follow: bool = True,
         with_old: bool = False,
-    ) -> AsyncGenerator[ObjectChange, None]:
+    ) -> AsyncGenerator[ObjectChange]:
         """Yield object changes in order and without gaps, starting now, after ``version``, or at ``since`` (Unix time).
 
         With ``follow``, the stream continues until you close it. Otherwise, it stops after past changes. ``with_old``
@@ -263,7 +263,7 @@ class Client:
         streams: Iterable[LogStream] = (),
         grep: str = "",
         include_removed: bool = False,
-    ) -> AsyncGenerator[LogLine, None]:
+    ) -> AsyncGenerator[LogLine]:
         """Yield the log lines of the given services, tasks, and nodes. With ``follow``, continue until closed.
 
         ``tail`` is the number of most recent lines per task (-1 for all), and ``since`` is a Unix time. ``grep`` is a
@@ -305,7 +305,7 @@ class Client:
         grep: str = "",
         include_removed: bool = False,
         requests: bool = False,
-    ) -> AsyncGenerator[LogBatch, None]:
+    ) -> AsyncGenerator[LogBatch]:
         """Yield batches of log lines as they arrive. ``missing`` lists the nodes that didn't respond.
 
         With ``requests``, the lines are the services' HTTP requests, which gateways record from now on for an hour.
@@ -354,7 +354,7 @@ class Client:
                 yield batch
 
 
-def watch_transactions(client: Client, request: control.WatchObjects) -> AsyncGenerator[control.ObjectEvents, None]:
+def watch_transactions(client: Client, request: control.WatchObjects) -> AsyncGenerator[control.ObjectEvents]:
     """Yield object changes, grouped by store transaction.
 
     The first item is empty. It signals that the watch is established, and that no later change is missed.

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from msgspec import Struct
 
@@ -26,14 +26,11 @@ from swarmbus.kit.messages.method import Call, Empty
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.value import Value
 
-ObjectT = TypeVar("ObjectT", bound=Object)
-ReplyT = TypeVar("ReplyT", bound=Value)
-
 CONFLICTS_MAX = 10
 """The maximum number of write attempts before a conflict is raised."""
 
 
-class Kind(Struct, Generic[ObjectT, ReplyT], frozen=True):
+class Kind[ObjectT: Object, ReplyT: Value](Struct, frozen=True):
     connection: ControlConnection
     read: Call[GetRequest, ReplyT]
     of: Callable[[ReplyT], ObjectT]

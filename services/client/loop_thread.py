@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from typing import Any, TypeVar
-
-ResultT = TypeVar("ResultT")
+from typing import Any
 
 
 class LoopThread:
@@ -22,7 +20,7 @@ class LoopThread:
     def alive(self) -> bool:
         return not self._loop.is_closed()
 
-    def run(self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    def run[ResultT](self, work: Coroutine[Any, Any, ResultT]) -> ResultT:
         """Run a coroutine on the event loop and return its result.
 
         If the calling thread is interrupted, cancel the coroutine and wait for it to clean up.
@@ -38,7 +36,7 @@ class LoopThread:
                 asyncio.run_coroutine_threadsafe(_wait_for_exit(work), self._loop).result()
             raise
 
-    def call(self, function: Callable[..., Awaitable[ResultT]], *arguments: object) -> ResultT:
+    def call[ResultT](self, function: Callable[..., Awaitable[ResultT]], *arguments: object) -> ResultT:
         """Like ``run``, for a function that must be called on the event loop and returns any awaitable."""
 
         async def call_and_wait() -> ResultT:
@@ -46,7 +44,7 @@ class LoopThread:
 
         return self.run(call_and_wait())
 
-    def iterate(self, items: AsyncIterator[ResultT]) -> Iterator[ResultT]:
+    def iterate[ResultT](self, items: AsyncIterator[ResultT]) -> Iterator[ResultT]:
         """Yield the items of an async iterator, and close it when the caller is done."""
         try:
             while True:

@@ -44,7 +44,7 @@ class ExecSession:
         self.exit_code: int | None = None
         """The command's exit code, set when its output finishes. None if no command ran or the code is unknown."""
 
-    async def output(self) -> AsyncGenerator[OutputChunk, None]:
+    async def output(self) -> AsyncGenerator[OutputChunk]:
         """Yield the task's output until it finishes.
 
         Raises ExecFailed if the operation was rejected or interrupted.
@@ -53,7 +53,7 @@ class ExecSession:
             for chunk in output.pieces:
                 yield chunk
 
-    async def outputs(self) -> AsyncGenerator[ExecOutput, None]:
+    async def outputs(self) -> AsyncGenerator[ExecOutput]:
         """Yield output messages as they arrive. Raises ExecFailed if the operation was rejected or interrupted."""
         while (output := await self._read_output()) is not None:
             yield output
@@ -163,7 +163,7 @@ class Exec:
                     del captured[chunk.stream.value][:-LEADER_OUTPUT_BYTES_MAX]
             return session.exit_code, bytes(captured["stdout"]), bytes(captured["stderr"])
 
-    async def stats(self, task_id: TaskId, interval_s: float = 0.0) -> AsyncGenerator[Measured, None]:
+    async def stats(self, task_id: TaskId, interval_s: float = 0.0) -> AsyncGenerator[Measured]:
         """Yield a task's resource usage, once or every ``interval_s`` seconds."""
         async with self.open(task_id, messages.Measure(interval_s=interval_s)) as session:
             async for output in session.outputs():
@@ -171,7 +171,7 @@ class Exec:
                     yield output.measured
 
 
-async def _read_chunks(source: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> AsyncGenerator[bytes, None]:
+async def _read_chunks(source: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> AsyncGenerator[bytes]:
     if isinstance(source, bytes | bytearray | memoryview):
         yield bytes(source)
     elif isinstance(source, AsyncIterable):

@@ -67,7 +67,7 @@ async def watch_progress(
     rollback: bool,
     idle_s: float | None = IDLE_S,
     ignore_canary: bool = False,
-) -> AsyncGenerator[Progress, None]:
+) -> AsyncGenerator[Progress]:
     """Yield the progress immediately and after each change, until the service converges or fails.
 
     It also fails if there is no progress for ``idle_s`` because no node is suitable.

@@ -71,7 +71,7 @@ def changes_of(item: control.ObjectEvents) -> tuple[ObjectChange, ...]:
     )
 
 
-async def watch(connection: ControlConnection, request: control.WatchObjects) -> AsyncGenerator[ObjectChange, None]:
+async def watch(connection: ControlConnection, request: control.WatchObjects) -> AsyncGenerator[ObjectChange]:
     """Yield changes in order and without gaps. A broken stream resumes after the last version received.
 
     The iterator finishes only if the request doesn't set ``follow``. Raises Unavailable if the stream can't be reopened
@@ -85,7 +85,7 @@ async def watch(connection: ControlConnection, request: control.WatchObjects) ->
 
 async def watch_transactions(
     connection: ControlConnection, request: control.WatchObjects
-) -> AsyncGenerator[control.ObjectEvents, None]:
+) -> AsyncGenerator[control.ObjectEvents]:
     """Yield object changes, grouped by store transaction.
 
     The first item is empty. It signals that the watch is established, and that no later change is missed.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from importlib import import_module
 from importlib.util import find_spec
-from typing import ClassVar, Final, TypeVar, cast
+from typing import ClassVar, Final, cast
 
 from msgspec import Struct
 
@@ -34,11 +34,10 @@ class FeaturePart(Struct, frozen=True, kw_only=True):
     """The name of the module that exports such a part."""
 
 
-PartT = TypeVar("PartT", bound=FeaturePart)
 _parts: dict[type, tuple[FeaturePart, ...]] = {}
 
 
-def load_parts(kind: type[PartT]) -> tuple[PartT, ...]:
+def load_parts[PartT: FeaturePart](kind: type[PartT]) -> tuple[PartT, ...]:
     """Return the parts of one type, from the features that have one.
 
     A part that fails to import raises its error. Skipping it could turn off a permission check.

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from swarmbus.kit.model.objects import Object, Service, SpecVersion
 from swarmbus.kit.model.specs import ServiceSpec
-
-SpecT = TypeVar("SpecT", ServiceSpec, SpecVersion)
 
 _LABEL: Final = "swarmbus.database"
 _CONFIGURATION: Final = 'SWARMBUS_DATABASE_CONFIGURATION={{index .Service.Labels "swarmbus.database.configuration"}}'
@@ -45,7 +43,7 @@ def add_configuration(stored: Object) -> Object:
     return stored if is_current else replace(stored, spec=spec, previous_spec=previous)
 
 
-def _with_configuration(spec: SpecT) -> SpecT:
+def _with_configuration[SpecT: (ServiceSpec, SpecVersion)](spec: SpecT) -> SpecT:
     env: tuple[str, ...] = spec.task.container.env
     if _CONFIGURATION in env or _ORIGIN not in env or _read(spec) is None:
         return spec
@@ -80,7 +78,7 @@ def _read(spec: ServiceSpec | SpecVersion) -> _Definition | None:
     return None
 
 
-def _write(spec: SpecT, **fields: object) -> SpecT:
+def _write[SpecT: (ServiceSpec, SpecVersion)](spec: SpecT, **fields: object) -> SpecT:
     labels = spec.annotations.labels
     text = msgspec.json.encode({**msgspec.json.decode(labels[_LABEL], type=dict[str, msgspec.Raw]), **fields}).decode()
     return replace(spec, annotations=replace(spec.annotations, labels={**labels, _LABEL: text}))

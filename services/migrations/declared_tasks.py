@@ -6,16 +6,12 @@ The commands are in ``kit/model/previous_release/undeclared_tasks.py``, because 
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from swarmbus.kit.model.objects import Object, Service, SpecVersion
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.task_declarations import declare_system_task, read_declaration
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
-
-SpecT = TypeVar("SpecT", ServiceSpec, SpecVersion)
 
 
 def declare_tasks(stored: Object) -> Object:
@@ -28,7 +24,7 @@ def declare_tasks(stored: Object) -> Object:
     return stored if is_current else replace(stored, spec=spec, previous_spec=previous)
 
 
-def _declare(spec: SpecT) -> SpecT:
+def _declare[SpecT: (ServiceSpec, SpecVersion)](spec: SpecT) -> SpecT:
     kind = classify_system_task(spec.task)
     if kind is None or read_declaration(spec.task, {kind.KIND: type(kind)}):
         return spec

@@ -57,7 +57,7 @@ async def open_archive_unpacker(destination: Path, name: str) -> AsyncIterator[C
         await work
 
 
-async def stream_tar_archive(source: Path, name: str) -> AsyncGenerator[bytes, None]:
+async def stream_tar_archive(source: Path, name: str) -> AsyncGenerator[bytes]:
     """Yield an archive that contains a file or directory under ``name``. Raises OSError."""
     reader, writer = os.pipe()
     async with TaskOwner("pack") as owner:

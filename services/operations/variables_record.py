@@ -154,7 +154,7 @@ async def update_variables(
         stored = replace(new, unchanged=unchanged & new.unapproved if is_admin else unchanged)
         try:
             created = await _create_record(client, app, revision, stored, is_admin=is_admin)
-        except (AlreadyExists, Conflict):
+        except AlreadyExists, Conflict:
             continue
         # Remove all but the newest record of the variables. That can include the record just created, if other clients
         # have written newer ones in the meantime.

@@ -18,7 +18,7 @@ class ErrorCollector:
     def __init__(self) -> None:
         self.problems: list[Problem] = []
 
-    def parse_or_default(self, parse: Parse[ValueT], text: str | None, path: str, default: ValueT) -> ValueT:
+    def parse_or_default[ValueT](self, parse: Parse[ValueT], text: str | None, path: str, default: ValueT) -> ValueT:
         """Parse one value. Returns ``default`` if the text is None or invalid."""
         if text is None:
             return default
@@ -28,7 +28,7 @@ class ErrorCollector:
             self.problems += error.problems
             return default
 
-    def parse_each(self, parse: Parse[ValueT], texts: Iterable[str], path: str) -> tuple[ValueT, ...]:
+    def parse_each[ValueT](self, parse: Parse[ValueT], texts: Iterable[str], path: str) -> tuple[ValueT, ...]:
         """Parse several values, skipping the invalid ones."""
         found: list[ValueT] = []
         for text in texts:

@@ -114,7 +114,7 @@ def run_credential_helper(helper: str, registry: str) -> dict[str, str]:
     try:
         response = json.loads(result.stdout)
         username, secret = response["Username"], response["Secret"]
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise FailedPrecondition(f"Docker credential helper {executable} printed an invalid response") from None
     if not (username or secret):  # Some helpers respond like this instead of failing.
         return {}

@@ -22,7 +22,7 @@ from functools import partial
 from importlib.util import find_spec
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -77,8 +77,6 @@ _UNIX = "unix://"
 _PATH_SUFFIXES = ("_dir", "_file", "listen_control_api")
 """How the names of the settings that are paths end."""
 
-ResultT = TypeVar("ResultT")
-
 
 def load_startup_settings(flags: Mapping[str, object], settings_file: Path | None) -> NodeSettings:
     """Return the settings for starting a node, with the options that it remembers. Raises InvalidArgument."""
@@ -128,7 +126,7 @@ def _read_host_file(state_dir: Path) -> dict[str, str] | None:
     try:
         is_own = remote_install.get_state_dir({}).resolve() == state_dir.resolve()
         variables = remote_install.read_settings() if is_own and remote_install.get_settings_file().exists() else None
-    except (OSError, RuntimeError):  # The user has no home directory, or can't read it.
+    except OSError, RuntimeError:  # The user has no home directory, or can't read it.
         return None
     if variables is None:
         return None
@@ -336,7 +334,7 @@ def _strip_if_string(value: object) -> object:
     return value.strip() if isinstance(value, str) else value
 
 
-def _validate_and_return(check: Callable[[Any], object], value: ResultT) -> ResultT:
+def _validate_and_return[ResultT](check: Callable[[Any], object], value: ResultT) -> ResultT:
     check(value)
     return value
 
@@ -397,7 +395,7 @@ def _check_loopback_address(value: str) -> None:
         raise ValueError("must be a loopback address: listen on 127.0.0.1")
 
 
-def _parse_or_raise_value_error(read: Callable[[str], ResultT], text: str) -> ResultT:
+def _parse_or_raise_value_error[ResultT](read: Callable[[str], ResultT], text: str) -> ResultT:
     try:
         return read(text)
     except InvalidArgument as error:

@@ -183,7 +183,7 @@ def main(rounds: int, revision: str) -> None:
     if revision:
         comparisons += [(row, "other node", f"{revision} other node") for row in (TRANSACTION_CPU, DUMP_CPU, FILE_CPU)]
     for row, name, base in comparisons:
-        ratios = sorted(map(truediv, *([each[row] for each in results[side]] for side in (name, base))))
+        ratios = sorted(map(truediv, *([each[row] for each in results[side]] for side in (name, base)), strict=False))
         spread = f"{ratios[0]:.2f} to {ratios[-1]:.2f}"
         sys.stdout.write(f"{row}, {name} / {base}: {statistics.median(ratios):.2f} ({spread})\n")
 

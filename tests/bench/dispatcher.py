@@ -16,7 +16,6 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
@@ -42,7 +41,6 @@ from tests.support.simulated.convergence import a_node, a_service_spec
 
 ROUNDS = 5
 _replace = msgspec.structs.replace
-ResultT = TypeVar("ResultT")
 
 
 class Run:
@@ -70,7 +68,7 @@ class Run:
         for book in self.books.values():
             book.next_message(self.view)
 
-    def timed(self, category: str, work: Callable[[], ResultT]) -> ResultT:
+    def timed[ResultT](self, category: str, work: Callable[[], ResultT]) -> ResultT:
         """Run a function and add its CPU time to a category."""
         start = time.process_time()
         result = work()

@@ -347,7 +347,9 @@ def show(figures: dict[str, dict[str, list[float]]], *, local: str) -> None:
         values = [statistics.median(figures[name][row]) for name in names]
         sys.stdout.write(f"{row:32}" + "".join(f"{value:14.2f}" for value in values) + "\n")
         if local in figures and row.startswith(("us per", "bulk processor")):
-            ratios = [statistics.median(map(truediv, figures[name][row], figures[local][row])) for name in names]
+            ratios = [
+                statistics.median(map(truediv, figures[name][row], figures[local][row], strict=False)) for name in names
+            ]
             sys.stdout.write(f"{'  ratio to ' + local:32}" + "".join(f"{ratio:14.2f}" for ratio in ratios) + "\n")
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import gc
 import random
 import time
-from typing import TypeVar
 
 from swarmbus.dispatcher.core.control_loops import create_control_loops
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
@@ -30,7 +29,6 @@ from tests.bench.scheduler import a_node
 from tests.support.fakes.clock_and_ids import SeededIds
 from tests.support.simulated.convergence import a_service_spec
 
-ResultT = TypeVar("ResultT")
 SHAPES = ((1_000, 1, 100_000), (100_000, 10, 100), (5_000, 20_000, 5), (10_000, 20_000, 50))
 """Each shape is (nodes, services, tasks per service)."""
 
@@ -80,7 +78,7 @@ class Stopwatch:
         self.spent_ms = 0.0
         self.longest_ms = 0.0
 
-    def time(self, work: Slices[ResultT]) -> ResultT:
+    def time[ResultT](self, work: Slices[ResultT]) -> ResultT:
         """Run the work to completion, and record its total time and longest slice."""
         turns = run_in_time_slices(work, time.monotonic)
         while True:

@@ -19,7 +19,6 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -29,7 +28,6 @@ from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.nodes.swarm import Swarm, SwarmNode, command_of, processes_of
 from tests.support.paths import ROOT
 
-Result = TypeVar("Result")
 CLOCK = SystemClock()
 ROUNDS = 5
 TARGET_S = 1.5
@@ -92,7 +90,7 @@ def _cpu_time_s(pid: int) -> float:
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
 
 
-def _with_cluster(act: Callable[[Swarm], Result]) -> Result:
+def _with_cluster[Result](act: Callable[[Swarm], Result]) -> Result:
     with Swarm(Path(tempfile.gettempdir()) / f"nodes-{CLOCK.monotonic()}") as swarm:
         return act(swarm)
 

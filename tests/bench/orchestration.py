@@ -22,7 +22,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -37,7 +36,6 @@ from tests.support.waiting import wait_until
 
 TICKS = os.sysconf("SC_CLK_TCK")
 TIMEOUT_S = 300.0
-ResponseT = TypeVar("ResponseT")
 POLL_INTERVAL_S = 0.1
 SMALL, LARGE = 10_000, 50_000
 
@@ -208,7 +206,7 @@ def _wait_for_removal(client: BlockingClient) -> tuple[float, float]:
     return now - started_at, silent_s
 
 
-def _poll_for_response(query: Callable[[], ResponseT]) -> ResponseT:
+def _poll_for_response[ResponseT](query: Callable[[], ResponseT]) -> ResponseT:
     """Return the first non-empty response. A manager that is overloaded or has no leader may not respond."""
     end = time.monotonic() + TIMEOUT_S
     while True:

@@ -20,7 +20,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -48,7 +47,6 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.simulated.convergence import a_service_spec
 
-ResultT = TypeVar("ResultT")
 PROCESSES = ("gateway", "dispatcher")
 AUTOSCALE = Autoscale(min_replicas=2, max_replicas=10, targets=(ScaleTarget(metric="requests", value=20),))
 IN_FLIGHT = 18
@@ -128,7 +126,7 @@ def main(seconds: int = 20, services: int = 1000, nodes: int = 100) -> None:
 async def _run(leader: SwarmNode, token: str, agents: list[ReportingNode], services: int, seconds: int) -> None:
     gate, ports = asyncio.Semaphore(CONCURRENCY), [free_port() for _ in range(50)]
 
-    async def limit(work: Awaitable[ResultT]) -> ResultT:
+    async def limit[ResultT](work: Awaitable[ResultT]) -> ResultT:
         async with gate:
             return await work
 
@@ -246,7 +244,7 @@ def _count_probe(spec: ClusterSpec) -> ClusterSpec:
     return replace(spec, annotations=replace(spec.annotations, labels=labels))
 
 
-async def _retry_on_timeout(call: Callable[[], Awaitable[ResultT]]) -> ResultT:
+async def _retry_on_timeout[ResultT](call: Callable[[], Awaitable[ResultT]]) -> ResultT:
     """Retry a call that a leader on a busy host doesn't serve in time."""
     for _ in range(10):
         with suppress(DeadlineExceeded):

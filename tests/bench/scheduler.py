@@ -25,7 +25,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice, pairwise
 from operator import truediv
-from typing import TypeVar
 
 from msgspec import structs
 
@@ -87,7 +86,6 @@ from tests.support.third_party import swarmkit
 from tests.support.third_party.swarmkit import SwarmKit
 
 replace = structs.replace
-ResultT = TypeVar("ResultT")
 CORE = 10**9
 MIB = 1 << 20
 
@@ -214,7 +212,7 @@ class Run:
                 number = proposal.number
         assert number
 
-    def _in_slices(self, work: Slices[ResultT], category: str) -> ResultT:
+    def _in_slices[ResultT](self, work: Slices[ResultT], category: str) -> ResultT:
         """Run work in time slices, as the dispatcher's shell does."""
         turns = run_in_time_slices(work, time.monotonic)
         while True:
@@ -298,7 +296,7 @@ def shapes(rounds: int, peer: SwarmKit | None) -> None:
 
 def ratio_of(theirs: Sequence[float], ours: Sequence[float]) -> str:
     """Return the median of the rounds' ratios."""
-    return f"{statistics.median(map(truediv, theirs, ours)):.1f}" if theirs else ""
+    return f"{statistics.median(map(truediv, theirs, ours, strict=False)):.1f}" if theirs else ""
 
 
 def spread_of(figures: Sequence[float]) -> str:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
 
 from swarmbus.kit.model.specs import UpdateConfig
 from swarmbus.kit.model.states import UpdateState
@@ -18,8 +17,6 @@ from tests.support.simulated.convergence import MemorySwarm
 
 PARALLELISM = 100
 NODES = 100
-P = ParamSpec("P")
-ResultT = TypeVar("ResultT")
 
 
 class Stopwatch:
@@ -28,7 +25,7 @@ class Stopwatch:
     def __init__(self) -> None:
         self.seconds = 0.0
 
-    def wrap(self, call: Callable[P, ResultT]) -> Callable[P, ResultT]:
+    def wrap[**P, ResultT](self, call: Callable[P, ResultT]) -> Callable[P, ResultT]:
         """Wrap a function so that its calls are timed."""
 
         def timed(*args: P.args, **kwargs: P.kwargs) -> ResultT:

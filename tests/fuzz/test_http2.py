@@ -220,7 +220,7 @@ def test_mutated_frames_are_rejected_or_parsed_as_h2_parses_them() -> None:
             continue
         try:
             receive_with_h2(create_h2_server(), data, heads, bodies)
-        except (H2Error, KeyError):  # h2 raises KeyError for PRIORITY_UPDATE and ORIGIN frames.
+        except H2Error, KeyError:  # h2 raises KeyError for PRIORITY_UPDATE and ORIGIN frames.
             continue
         assert {key: ours.bodies[key] for key in ours.ended} == {key: bodies.get(key) for key in ours.ended}, data
         compared += 1
@@ -253,7 +253,7 @@ def test_each_accepted_http2_request_translates_to_exactly_one_valid_http1_reque
         lines = HpackDecoder(HEAD_BYTES_MAX).decode(hpack.Encoder().encode(fields))
         try:
             request = RequestHeadParser().parse(lines, is_end=True)
-        except (MalformedMessage, BadRequest):
+        except MalformedMessage, BadRequest:
             continue
         accepted += 1
         server = h11.Connection(h11.SERVER)

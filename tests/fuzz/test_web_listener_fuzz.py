@@ -77,6 +77,6 @@ def send_raw(web: WebHarness, request: bytes, within_s: float = RESPONSE_TIMEOUT
         try:
             connection.sendall(request)
             fields = connection.recv(100).split()
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             return b""
     return fields[1] if len(fields) > 1 else b""

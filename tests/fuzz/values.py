@@ -7,7 +7,7 @@ They are derived from the records' types, so a new message or field is covered a
 from __future__ import annotations
 
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from hypothesis import strategies as st
@@ -15,7 +15,6 @@ from msgspec import inspect
 
 from swarmbus.kit.model.status.issues import Issue
 
-StructT = TypeVar("StructT", bound=msgspec.Struct)
 Strategy = st.SearchStrategy[Any]
 
 ITEMS_MAX = 3
@@ -47,7 +46,7 @@ ANYTHING = st.recursive(
 
 
 @cache
-def whole(kind: type[StructT]) -> st.SearchStrategy[StructT]:
+def whole[StructT: msgspec.Struct](kind: type[StructT]) -> st.SearchStrategy[StructT]:
     """Return a strategy for records whose fields have the right types but unusual values."""
     return _of(inspect.type_info(kind))
 

@@ -116,7 +116,7 @@ class Simulation:
     def _beat(self, session: SessionId) -> agent.Event:
         try:
             period_s = self.leader.record_heartbeat(NODE, session, self.now)
-        except (InvalidArgument, NotFound):
+        except InvalidArgument, NotFound:
             return agent.SessionLost("session invalid", session_unknown=True)
         assert session == self.valid, "a node must have only one valid session"
         self.last_contact_at = self.now

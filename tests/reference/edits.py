@@ -13,14 +13,12 @@ import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TypeVar
 
 from tests.reference.cluster import IMAGE_STORE, Cluster, now
 from tests.reference.owner import REPAIRS, Owner, require_success
 from tests.reference.rules import GRACE_S, RECOVERY_S, Rule, Violation
 from tests.reference.stack_file import STACK, Habits
 
-OwnerT = TypeVar("OwnerT", bound=Owner)
 Step = Callable[[Owner], Awaitable[None]]
 STEPS: dict[str, Step] = {}
 STEPS_PER_YEAR = 8
@@ -66,7 +64,9 @@ async def play_year(cluster: Cluster, year: Year) -> None:
     await play_steps(Owner(cluster, year.habits, random.Random(f"{year.seed}/owner")), year, STEPS)
 
 
-async def play_steps(owner: OwnerT, year: Year, steps: Mapping[str, Callable[[OwnerT], Awaitable[None]]]) -> None:
+async def play_steps[OwnerT: Owner](
+    owner: OwnerT, year: Year, steps: Mapping[str, Callable[[OwnerT], Awaitable[None]]]
+) -> None:
     cluster, owner.repairs = owner.cluster, year.repairs
     cluster.note(str(year))
     ordering = asyncio.create_task(owner.customer.run())

@@ -16,9 +16,7 @@ import shutil
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor, Future
-from typing import Any, TypeVar
-
-ResultT = TypeVar("ResultT")
+from typing import Any
 
 
 class Party:
@@ -70,7 +68,7 @@ class _JumpingSelector(selectors.SelectSelector):
 class InlineExecutor(Executor):
     """Runs work immediately, in the loop's thread."""
 
-    def submit(self, fn: Callable[..., ResultT], /, *args: Any, **kwargs: Any) -> Future[ResultT]:
+    def submit[ResultT](self, fn: Callable[..., ResultT], /, *args: Any, **kwargs: Any) -> Future[ResultT]:
         """Run the function and return its finished future."""
         future: Future[ResultT] = Future()
         try:
@@ -198,7 +196,9 @@ class VirtualClock:
         return 1_700_000_000.0 + self.monotonic() + self.wall_offset
 
 
-def run_virtual(work: Callable[[VirtualLoop], Coroutine[Any, Any, ResultT]], *, horizon_s: float = 86_400.0) -> ResultT:
+def run_virtual[ResultT](
+    work: Callable[[VirtualLoop], Coroutine[Any, Any, ResultT]], *, horizon_s: float = 86_400.0
+) -> ResultT:
     """Run a coroutine to completion in virtual time."""
     loop = VirtualLoop()
     loop.set_horizon(horizon_s)

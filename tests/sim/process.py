@@ -177,7 +177,7 @@ class SimProcess(Party):
         try:
             async with asyncio.timeout(8.0):
                 await self.app.stop()
-        except (TimeoutError, SwarmError):
+        except TimeoutError, SwarmError:
             return
 
 

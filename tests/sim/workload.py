@@ -139,7 +139,7 @@ class Workload:
         try:
             async with self.client(node) as client:
                 service = await client.services.create(spec)
-        except (Unavailable, DeadlineExceeded):
+        except Unavailable, DeadlineExceeded:
             raise
         except SwarmError:
             self._services.pop(name, None)

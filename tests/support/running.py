@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.waiting import scaled
-
-ResultT = TypeVar("ResultT")
 
 RUN_S = 100.0
 """Timeout for a test or a condition.
@@ -20,7 +18,7 @@ It's long enough for a busy host, and short enough to expire before pytest's tim
 """
 
 
-def run_async(
+def run_async[ResultT](
     work: Coroutine[Any, Any, ResultT], *, timeout_s: float = RUN_S, loop: asyncio.AbstractEventLoop | None = None
 ) -> ResultT:
     """Run a coroutine to completion. A leftover task fails the test."""

@@ -10,9 +10,7 @@ import asyncio
 import os
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
-ResultT = TypeVar("ResultT")
 Description = str | Callable[[], str]
 """Describes the awaited condition. A function is called only on failure, so it can include the latest state."""
 
@@ -27,7 +25,9 @@ def scaled(seconds: float) -> float:
     return seconds * TIME_SCALE
 
 
-def wait_until(condition: Callable[[], ResultT], description: Description, timeout_s: float = DEADLINE_S) -> ResultT:
+def wait_until[ResultT](
+    condition: Callable[[], ResultT], description: Description, timeout_s: float = DEADLINE_S
+) -> ResultT:
     """Poll until the condition returns a true value, and return that value. Fails after the deadline."""
     pauses = _pauses(description, timeout_s, POLL_S, time.monotonic, 10)
     while not (result := condition()):
@@ -35,7 +35,7 @@ def wait_until(condition: Callable[[], ResultT], description: Description, timeo
     return result
 
 
-async def eventually(condition: Callable[[], ResultT], deadline_s: float = DEADLINE_S) -> ResultT:
+async def eventually[ResultT](condition: Callable[[], ResultT], deadline_s: float = DEADLINE_S) -> ResultT:
     """Like ``wait_until``, on the running event loop."""
     pauses = _pauses("the condition", deadline_s, ASYNC_POLL_S, asyncio.get_running_loop().time, 4)
     while not (result := condition()):  # noqa: ASYNC110 - the condition has no event to wait for

@@ -88,7 +88,7 @@ def test_files_contain_no_developer_paths() -> None:
     for name in listed:
         try:
             text = (ROOT / name).read_text()
-        except (UnicodeDecodeError, FileNotFoundError, IsADirectoryError):
+        except UnicodeDecodeError, FileNotFoundError, IsADirectoryError:
             continue
         if local_path.search(text) and name != "tests/tidy/test_project_conventions.py":
             found.append(name)

@@ -149,7 +149,7 @@ def find_image(store: BlobStore, image_id: str) -> str:
         return ""
     try:
         return _store_manifest(store, image_id, json.loads(path.read_bytes())["rootfs"]["diff_ids"])
-    except (ValueError, KeyError, TypeError, RecursionError, InvalidArgument):
+    except ValueError, KeyError, TypeError, RecursionError, InvalidArgument:
         return ""
 
 
@@ -162,7 +162,7 @@ def config_digest_from_manifest(manifest: bytes, digest: str) -> str:
         return ""
     try:
         return str(json.loads(manifest)["config"]["digest"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return ""
 
 

@@ -243,7 +243,7 @@ class PeerBlobDownloader:
                 while chunk := response.read1(min(READ_BYTES, size - download.bytes_received) or 1):
                     os.pwrite(download.file, chunk, download.bytes_received)
                     download.update_progress(bytes_received=download.bytes_received + len(chunk))
-        except (ConnectionError, TimeoutError, HTTPException):
+        except ConnectionError, TimeoutError, HTTPException:
             return False
         return True
 

@@ -30,7 +30,7 @@ def _parse_option_value(driver: str, option: Option, text: str) -> OptionValue:
                 return {"true": True, "false": False}[text]
             case OptionKind.TEXT:
                 return text
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise Rejected(f"the {driver} driver's option {option.name} is not a valid {option.kind} value") from None
 
 

@@ -66,10 +66,10 @@ def inspect_source(path: str) -> SourceState | None:
     """Return the state of a path, or None if the agent can't inspect it. The driver then reports any error."""
     try:
         status, file_system = os.stat(path), os.statvfs(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         parent = os.path.dirname(os.path.realpath(path))
         return (inspect_source(parent) or MISSING).as_missing()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     resolved, mount_points = Path(path).resolve(), read_mount_points()
     mount_point = next((str(each) for each in (resolved, *resolved.parents) if str(each) in mount_points), "/")

@@ -22,7 +22,7 @@ class HostUsageMeter:
         try:
             cpus, busy, total = _parse_cpu_ticks((self._proc / "stat").read_text())
             memory, available = _parse_memory((self._proc / "meminfo").read_text())
-        except (OSError, ValueError, KeyError):
+        except OSError, ValueError, KeyError:
             return None
         if self._previous_ticks is not None:
             busy_before, total_before = self._previous_ticks

@@ -63,7 +63,7 @@ class LeaseClient:
                 return await connection.call(
                     USE_LEASE, message, timeout_s=(until if is_repeatable else deadline) - now()
                 )
-            except (TimeoutError, DeadlineExceeded):
+            except TimeoutError, DeadlineExceeded:
                 attempt_s, problem, may_have_run = attempt_s * 2, "timed out", is_sent
             except SwarmError as error:
                 if is_sent and not isinstance(error, Unavailable):

@@ -298,7 +298,7 @@ class LocalVolumeTracker:
         if name in self._inspections and not self._inspections[name].done():
             return found
         inspection = self._inspections[name] = asyncio.get_running_loop().run_in_executor(
-            None, lambda: tuple(map(_inspect_directory, volumes, found))
+            None, lambda: tuple(map(_inspect_directory, volumes, found, strict=False))
         )
         await asyncio.wait([inspection], timeout=INSPECT_TIMEOUT_S)
         return inspection.result() if inspection.done() else found

@@ -284,7 +284,7 @@ def _read_lines(path: Path, segment: log_retention.LogSegment) -> list[Line]:
         rows = _ROWS.decode(zlib.decompress(data[_LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES]) :]))
     except FileNotFoundError:
         return []
-    except (zlib.error, msgspec.DecodeError):
+    except zlib.error, msgspec.DecodeError:
         notice = f"[{segment.lines} lines of output are missing here: the log file is damaged]"
         return [Line(segment.last_at, LogStream.STDERR, notice.encode())]
     return [Line(*row) for row in rows]

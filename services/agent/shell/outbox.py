@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import TypeVar
 
 from swarmbus.agent.core.status_reports import StatusReportQueue
 from swarmbus.kit.bus.connection import Connection
@@ -19,7 +18,6 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 RETRY_S = 0.2
-OutputT = TypeVar("OutputT", bound=Value)
 
 
 class TaskStatusOutbox:
@@ -35,7 +33,7 @@ class TaskStatusOutbox:
         self.changed.notify_all()
 
 
-async def publish_output_with_retry(
+async def publish_output_with_retry[OutputT: Value](
     connection: Connection, method: Call[OutputT, Empty], output: OutputT, *, timeout_s: float
 ) -> None:
     """Send a task's output, retrying while the reader is slow. This applies backpressure instead of failing."""

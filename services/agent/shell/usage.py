@@ -164,7 +164,7 @@ class TaskUsageMonitor:
                     files.read_memory_bytes(),
                     files.count_oom_kills(),
                 )
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 # The task has exited or has moved to other cgroups, so query its driver again.
                 meter.source, meter.files, meter.is_located = None, None, False
                 continue

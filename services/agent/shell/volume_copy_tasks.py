@@ -372,7 +372,7 @@ class VolumeCopyController:
             return msgspec.json.decode(
                 self._copies.get_task_file_path(self._id, _RESULT).read_bytes(), type=tuple[SavedVolume, ...]
             )
-        except (FileNotFoundError, msgspec.DecodeError):
+        except FileNotFoundError, msgspec.DecodeError:
             return ()
 
     def _read_task_message(self) -> str:

@@ -56,7 +56,7 @@ def read_proc_stat(pid: int) -> ProcessStat | None:
     try:
         with open(f"/proc/{pid}/stat", errors="replace") as file:
             fields = file.read().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return None
     return ProcessStat(fields[0], int(fields[1]), int(fields[3]), int(fields[19]), int(fields[25]), int(fields[49]))
 

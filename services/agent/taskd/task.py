@@ -145,7 +145,7 @@ class Task:
             )
             self._write_start_record()
             self._watch_main_process(portable.pidfd_open(self.pid))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             if self.pid:
                 os.kill(self.pid, signal.SIGKILL)
                 self._kill_all_processes()

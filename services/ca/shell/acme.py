@@ -13,7 +13,6 @@ import ssl
 from collections.abc import Iterable, Mapping
 from datetime import UTC
 from email.utils import parsedate_to_datetime
-from typing import TypeVar
 
 import msgspec
 from cryptography import x509
@@ -26,8 +25,6 @@ from swarmbus.ca.shell.crypto import load_signing_key
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.http_client import BadResponse, HttpResponse, send_request
-
-ResponseT = TypeVar("ResponseT", bound=Value)
 
 REQUEST_TIMEOUT_S = 15.0
 STALE_NONCES_MAX = 10
@@ -259,7 +256,7 @@ class AcmeClient:
         """Convert a Retry-After header (RFC 9110, section 10.2.3) to seconds."""
         try:
             retry_after_s = float(text) if text.isdigit() else _parse_http_date(text) - self._clock.wall()
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return 0.0
         return min(max(retry_after_s, 0.0), RETRY_AFTER_MAX_S)
 
@@ -275,7 +272,7 @@ def _require_location_header(response: HttpResponse) -> str:
     return response.headers["location"]
 
 
-def _decode_response(response: HttpResponse, kind: type[ResponseT]) -> ResponseT:
+def _decode_response[ResponseT: Value](response: HttpResponse, kind: type[ResponseT]) -> ResponseT:
     try:
         return msgspec.json.decode(response.body, type=kind)
     except msgspec.DecodeError as error:

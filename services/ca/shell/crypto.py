@@ -117,7 +117,7 @@ def is_issued_by(chain: bytes, root: RootCaMaterial) -> bool:
     leaf = x509.load_pem_x509_certificates(chain)[0]
     try:
         leaf.verify_directly_issued_by(get_issuer_certificate(root))
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 
@@ -256,7 +256,7 @@ def load_signing_key(pem: bytes) -> RootKey:
 def _load_tls_key(der: bytes) -> ec.EllipticCurvePublicKey:
     try:
         key = serialization.load_der_public_key(der)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise InvalidArgument.at("public_key", "is not an ECDSA P-256 key", f"{len(der)} bytes")

@@ -167,7 +167,7 @@ def _parse_cfssl_response(response: bytes) -> bytes:
         if parsed["success"]:
             return str(parsed["result"]["certificate"]).encode()
         messages = "; ".join(str(error["message"]) for error in parsed["errors"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise ExternalCaError("the external CA's response does not follow the CFSSL protocol") from None
     raise ExternalCaError(f"the certificate signing request was rejected: {messages}")
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TypeVar
 
 from swarmbus.kit.bus.reconnect import make_local_dialer
 from swarmbus.kit.errors import Details, Unavailable
@@ -24,10 +23,9 @@ from swarmbus.kit.store.replica import StoreReplica
 
 _LOG = Log("store")
 CONFLICTS_MAX = 5
-ResultT = TypeVar("ResultT")
 
 
-async def retry_on_conflict(subject: str, attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
+async def retry_on_conflict[ResultT](subject: str, attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
     """Run a read-modify-write attempt, and retry if ``subject`` changed concurrently.
 
     Raises Unavailable after too many conflicts.

@@ -129,7 +129,7 @@ def check_clock_synchronization() -> Iterator[DiagnosticFinding]:
     timex = (ctypes.c_long * 64)()
     try:
         state = ctypes.CDLL(None, use_errno=True).adjtimex(ctypes.byref(timex))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         state = -1
     if state < 0:
         yield warning_finding(

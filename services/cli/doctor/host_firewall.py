@@ -34,7 +34,7 @@ async def check_host_firewall(
         gateway = await (await bus.dial(LocalAddress(path=str(settings.run_dir / "gateway.sock")))).call(
             routes.STATUS, Empty()
         )
-    except (SystemCommandFailed, SwarmError):
+    except SystemCommandFailed, SwarmError:
         return []
     address = parse_address(status.remote_addr).host
     published = find_blocked_host_ports(report, address, _to_spec(gateway.external_ports))

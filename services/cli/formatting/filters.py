@@ -70,7 +70,7 @@ def build_label_filter_values(labels: Mapping[str, str]) -> tuple[str, ...]:
     return (*labels, *(f"{key}={value}" for key, value in labels.items()))
 
 
-def apply_filters(items: Iterable[ItemT], filters: Sequence[str], keys: Keys[ItemT]) -> tuple[ItemT, ...]:
+def apply_filters[ItemT](items: Iterable[ItemT], filters: Sequence[str], keys: Keys[ItemT]) -> tuple[ItemT, ...]:
     """Return the items that match the filters. Raises UsageError for an invalid filter."""
     wanted: dict[str, list[str]] = {}
     for text in filters:

@@ -153,9 +153,7 @@ class LogSortBuffer:
         return tuple(line for _, line in popped)
 
 
-async def sort_by_time(
-    batches: AsyncGenerator[LogBatch, None], *, tail: int, follow: bool
-) -> AsyncGenerator[LogBatch, None]:
+async def sort_by_time(batches: AsyncGenerator[LogBatch], *, tail: int, follow: bool) -> AsyncGenerator[LogBatch]:
     """Yield batches of lines in chronological order, along with the nodes whose logs are missing."""
     # With a tail of 0, nodes send only new lines, so the first batch of a followed log must not be trimmed.
     backlog = LogSortBuffer(-1 if follow and not tail else tail)
@@ -180,5 +178,5 @@ async def sort_by_time(
             pending = owner.spawn("next", _next_log_batch(batches))
 
 
-async def _next_log_batch(batches: AsyncGenerator[LogBatch, None]) -> LogBatch | None:
+async def _next_log_batch(batches: AsyncGenerator[LogBatch]) -> LogBatch | None:
     return await anext(batches, None)

@@ -146,7 +146,7 @@ class CommandOutput:
         try:
             descriptor = self.out.fileno()
             return descriptor if stat.S_ISFIFO(os.fstat(descriptor).st_mode) else None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     @property
@@ -158,7 +158,7 @@ class CommandOutput:
 def _get_terminal_width(stream: TextIO) -> int:
     try:
         return os.get_terminal_size(stream.fileno()).columns or WIDTH
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return WIDTH
 
 

@@ -130,7 +130,7 @@ class _RowFieldResolver(Names):
         function = _FUNCTIONS[name]
         try:
             return function(*arguments)
-        except (TypeError, ValueError, AttributeError):
+        except TypeError, ValueError, AttributeError:
             raise BadTemplate(f"invalid arguments for the template function {name}") from None
 
     def with_dot_value(self, value: object) -> Names:

@@ -58,7 +58,7 @@ async def _copy_output(session: ExecSession) -> bool:
     return False
 
 
-async def read_input_chunks() -> AsyncGenerator[bytes, None]:
+async def read_input_chunks() -> AsyncGenerator[bytes]:
     """Yield chunks of standard input until EOF. Raises OSError if the input breaks off.
 
     Write-only input, as under ``nohup``, is empty. A terminal that has hung up is at its end.
@@ -107,7 +107,7 @@ class _Detached(Exception):
     """The user pressed the detach keys. The task's input stays open."""
 
 
-async def _read_until_detached() -> AsyncGenerator[bytes, None]:
+async def _read_until_detached() -> AsyncGenerator[bytes]:
     keys = _DetachKeyFilter()
     async for data in read_input_chunks():
         passed, detach = keys.filter(data)

@@ -56,7 +56,7 @@ def is_node_locked(state_dir: str) -> bool:
 
     try:
         return asyncio.run(read_state()) == "locked"
-    except (SwarmError, OSError):
+    except SwarmError, OSError:
         return False
 
 

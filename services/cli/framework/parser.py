@@ -39,7 +39,7 @@ class CommandParser(CheckingParser):
     def flags(self) -> Iterable[str]:
         return self._option_string_actions
 
-    def format_help(self) -> str:
+    def format_help(self, formatter: argparse.HelpFormatter | None = None) -> str:
         from swarmbus.cli.framework.help_pages import format_help_page  # noqa: PLC0415 - loaded only to show help
 
         return format_help_page(self)
@@ -49,7 +49,8 @@ class CommandParser(CheckingParser):
 
     def read(self, arguments: Sequence[str]) -> argparse.Namespace:
         values: argparse.Namespace
-        values, unknown = self.parse_known_args(self._join_dashed_flag_values(arguments))
+        values = argparse.Namespace()
+        _, unknown = self.parse_known_args(self._join_dashed_flag_values(arguments), values)
         # A list of positional arguments continues after a flag, where argparse ends it.
         for action in self._get_positional_actions()[-1:]:
             while unknown and action.nargs in {"*", "+"} and action.type is None and not unknown[0].startswith("-"):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -55,7 +55,9 @@ class ObjectTypeApi(Protocol[FoundT_co]):
     async def remove(self, ref: str) -> FoundT_co: ...
 
 
-class ObjectTypeCommands(Struct, Generic[ObjectT], frozen=True, kw_only=True):
+class ObjectTypeCommands[ObjectT: Network | Volume | Secret | Config | Extension | Resource](
+    Struct, frozen=True, kw_only=True
+):
     name: str
     objects: Callable[[Client], ObjectTypeApi[ObjectT]]
     columns: Mapping[str, Callable[[ObjectT], str]]

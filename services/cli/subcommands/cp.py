@@ -119,7 +119,7 @@ class _TarOutput:
     def __init__(self) -> None:
         self.errors = bytearray()
 
-    async def of(self, session: ExecSession) -> AsyncGenerator[bytes, None]:
+    async def of(self, session: ExecSession) -> AsyncGenerator[bytes]:
         """Yield standard output, and collect standard error."""
         async for chunk in session.output():
             if chunk.stream is LogStream.STDERR:

@@ -47,7 +47,7 @@ class ServiceActions(Protocol):
     def why(self, service: str) -> Awaitable[str]:
         """Explain why the service isn't in its desired state."""
 
-    def logs(self, service: str) -> AsyncGenerator[str, None]:
+    def logs(self, service: str) -> AsyncGenerator[str]:
         """Yield the service's recent log lines, and then follow them."""
 
     def scale(self, service: str, replicas: int) -> Awaitable[object]:
@@ -240,12 +240,12 @@ class TopApp(App[str]):
 
     # -- detail pane
 
-    def _show_in_detail_pane(self, lines: AsyncGenerator[str, None]) -> None:
+    def _show_in_detail_pane(self, lines: AsyncGenerator[str]) -> None:
         """Replace the detail pane's contents with a stream of lines."""
         self.query_one("#detail", RichLog).clear().add_class("open")
         self.run_worker(self._write_to_detail_pane(lines), group="detail", exclusive=True)
 
-    async def _write_to_detail_pane(self, lines: AsyncGenerator[str, None]) -> None:
+    async def _write_to_detail_pane(self, lines: AsyncGenerator[str]) -> None:
         log = self.query_one("#detail", RichLog)
         try:
             async with aclosing(lines):
@@ -254,12 +254,12 @@ class TopApp(App[str]):
         except (SwarmError, TimeoutError) as error:
             log.write(Text(str(error) or "the request timed out", "bold red"))
 
-    async def _stream_diagnosis_lines(self, service: str) -> AsyncGenerator[str, None]:
+    async def _stream_diagnosis_lines(self, service: str) -> AsyncGenerator[str]:
         text = await asyncio.wait_for(self._actions.why(service), RESPONSE_TIMEOUT_S)
         for line in text.splitlines():
             yield line
 
-    async def _run_action_and_report(self, act: Awaitable[object], text: str) -> AsyncGenerator[str, None]:
+    async def _run_action_and_report(self, act: Awaitable[object], text: str) -> AsyncGenerator[str]:
         await asyncio.wait_for(act, RESPONSE_TIMEOUT_S)
         yield text
 

@@ -185,7 +185,7 @@ class AgentStreams:
 
     # -- calls and streams
 
-    async def stream_session(self, context: Context, request: SessionRequest) -> AsyncGenerator[SessionMessage, None]:
+    async def stream_session(self, context: Context, request: SessionRequest) -> AsyncGenerator[SessionMessage]:
         """Register a node and stream changes to it until its session closes."""
         node = NodeId(context.caller.node_id)
         if node not in self._state.nodes:
@@ -479,7 +479,7 @@ async def _resolve_address(host: str, seen: str) -> str:
     try:
         async with asyncio.timeout(RESOLVE_S):
             found = await asyncio.get_running_loop().getaddrinfo(host, None)
-    except (OSError, TimeoutError, ValueError):  # ValueError means that the hostname is invalid.
+    except OSError, TimeoutError, ValueError:  # ValueError means that the hostname is invalid.
         return seen or host
     return str(found[0][4][0])
 

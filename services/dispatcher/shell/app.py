@@ -16,7 +16,6 @@ import dataclasses
 import gc
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, suppress
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -80,10 +79,6 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.telemetry.metrics import MANAGER_LEADER
 from swarmbus.kit.store.client import StoreClient
 from swarmbus.kit.store.replica import ChangeBatch, StoreReplica
-
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
-ItemT = TypeVar("ItemT")
 
 LEADER_WAIT_S = 1.0
 """How long a request waits for a leader election to finish, or for this manager to finish becoming the leader."""
@@ -311,7 +306,7 @@ class DispatcherApp:
             for node in sorted(hosts)
         )
 
-    def _make_leader_handler(
+    def _make_leader_handler[ReplyT, RequestT](
         self, part: Callable[[LeaderTerm], Callable[[Context, RequestT], ReplyT]]
     ) -> Callable[[Context, RequestT], ReplyT]:
         """Return a request handler that delegates to the current leadership term.
@@ -324,15 +319,15 @@ class DispatcherApp:
 
         return handle
 
-    def _leader_stream_handler(
-        self, part: Callable[[LeaderTerm], Callable[[Context, RequestT], AsyncGenerator[ItemT, None]]]
-    ) -> Callable[[Context, RequestT], AsyncGenerator[ItemT, None]]:
+    def _leader_stream_handler[RequestT, ItemT](
+        self, part: Callable[[LeaderTerm], Callable[[Context, RequestT], AsyncGenerator[ItemT]]]
+    ) -> Callable[[Context, RequestT], AsyncGenerator[ItemT]]:
         """Like ``_make_leader_handler``, but for the first streams that a node opens.
 
         If this manager is about to become the leader, the handler waits instead of raising an error.
         """
 
-        async def handle_stream(context: Context, request: RequestT) -> AsyncGenerator[ItemT, None]:
+        async def handle_stream(context: Context, request: RequestT) -> AsyncGenerator[ItemT]:
             await self.ensure_leader()
             async with aclosing(part(self._require_leader_term())(context, request)) as items:
                 async for item in items:

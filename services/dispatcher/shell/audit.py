@@ -27,11 +27,11 @@ class AuditReader:
     def __init__(self, store: StoreClient) -> None:
         self._store = store
 
-    def read_after(self, version: int, until: int) -> AsyncGenerator[AuditLogPage, None]:
+    def read_after(self, version: int, until: int) -> AsyncGenerator[AuditLogPage]:
         """Yield the transactions after ``version`` and up to ``until``, oldest first."""
         return self._iter_pages(AuditRequest(after=version, until=until))
 
-    async def read_before(self, until: int, search_terms: tuple[str, ...]) -> AsyncGenerator[AuditLogPage, None]:
+    async def read_before(self, until: int, search_terms: tuple[str, ...]) -> AsyncGenerator[AuditLogPage]:
         """Yield the transactions up to ``until`` that may mention these IDs or names, newest first."""
         async with aclosing(
             self._iter_pages(AuditRequest(until=until, words=search_terms, newest_first=True))
@@ -39,7 +39,7 @@ class AuditReader:
             async for page in pages:
                 yield AuditLogPage(page.since, page.batches[::-1])
 
-    async def _iter_pages(self, request: AuditRequest) -> AsyncGenerator[AuditLogPage, None]:
+    async def _iter_pages(self, request: AuditRequest) -> AsyncGenerator[AuditLogPage]:
         since = 0
         async with aclosing(self._store.stream_audit_log(request)) as items:
             async for item in items:

@@ -13,7 +13,6 @@ import asyncio
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Generic, TypeVar
 
 from swarmbus.dispatcher.core.brokers.exec import ExecBroker, User, describe_exec_action, is_audited_action
 from swarmbus.dispatcher.core.permissions.check import authorize_exec_session
@@ -44,10 +43,8 @@ INPUT_POOL_SIZE = 256
 """Their part of the cluster's other sessions. Each takes a stream from the connection that serves all nodes."""
 NODE_GONE = "the task's node lost its session"
 
-ItemT = TypeVar("ItemT", ExecInput, ExecOutput)
 
-
-class _ExecBuffer(Generic[ItemT]):
+class _ExecBuffer[ItemT: (ExecInput, ExecOutput)]:
     """A buffer of items for one reader."""
 
     def __init__(self) -> None:

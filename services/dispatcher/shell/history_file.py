@@ -51,7 +51,7 @@ def load_history(path: Path, node_secret: bytes) -> list[SeriesCopy]:
             raise DataLoss("a newer version wrote the file" if is_newer else "the file is corrupt")
         try:
             return list(_decode_records(_create_cipher(node_secret, file.read(SALT_BYTES)), file))
-        except (InvalidTag, msgspec.DecodeError):
+        except InvalidTag, msgspec.DecodeError:
             raise DataLoss("the file is corrupt, or another node wrote it") from None
 
 

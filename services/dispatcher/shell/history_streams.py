@@ -45,7 +45,7 @@ class HistoryStreams:
             if self._history.services:
                 self.wake_ups.notify()
 
-    async def watch(self, context: Context, request: WatchHistory) -> AsyncGenerator[HistoryCopy, None]:
+    async def watch(self, context: Context, request: WatchHistory) -> AsyncGenerator[HistoryCopy]:
         """Stream the points since ``request.since``, and then the new points after each step."""
         wake_up, since = self.wake_ups.add(), request.since
         try:

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from swarmbus.dispatcher.shell.controller_part import Controller
 from swarmbus.dispatcher.shell.requests import RequestProcessor
@@ -27,7 +27,6 @@ from swarmbus.kit.store.replica import ChangeBatch
 if TYPE_CHECKING:
     from swarmbus.operations.context import Context, ProgressReporter
 
-EventT = TypeVar("EventT")
 
 RETRY_S: Final = 1.0
 FOLLOW_S: Final = 2.0
@@ -37,7 +36,7 @@ EVENTS_PER_REPLY_MAX: Final = 50
 EVENTS_RETAINED_S: Final = 60.0
 
 
-class EventLog(Generic[EventT]):
+class EventLog[EventT]:
     """Collects the output of running work for the client that follows it."""
 
     def __init__(self, run_id: str) -> None:
@@ -62,7 +61,7 @@ class EventLog(Generic[EventT]):
         return f"{self._run_id}:{found[-1][0] if found else last}", tuple(event for _, event in found)
 
 
-class LeaderRunner(Controller, ABC, Generic[EventT]):
+class LeaderRunner[EventT](Controller, ABC):
     """Keeps one asyncio task and one event log for each active record."""
 
     def __init__(self, noun: str, requests: RequestProcessor, control_socket: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Generic, TypeVar
 
 from swarmbus.dispatcher.shell.agents import AgentStreams
 from swarmbus.kit.bus.api import Context
@@ -14,13 +13,11 @@ from swarmbus.kit.messages.node_storage import StorageQuestion, StorageResult
 from swarmbus.kit.model.ids import NodeId, QuestionId
 from swarmbus.kit.runtime.ids import IdSource
 
-ReplyT = TypeVar("ReplyT", bound=ImageResult | StorageResult)
-
 QUESTIONS_MAX = 768
 """The maximum number of concurrent questions of one kind. Further ones are rejected."""
 
 
-class NodeQuestionBroker(Generic[ReplyT]):
+class NodeQuestionBroker[ReplyT: ImageResult | StorageResult]:
     def __init__(self, subject: str, ids: IdSource, agents: AgentStreams) -> None:
         """``subject`` names a question in errors."""
         self._subject = subject

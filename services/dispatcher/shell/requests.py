@@ -17,7 +17,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
@@ -69,10 +69,6 @@ from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, with_meta
 from swarmbus.kit.state.transaction import CONCURRENT_WRITE_CONFLICTS, Op, TxResult
 from swarmbus.kit.store.client import StoreClient
-
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
-ExtraT = TypeVar("ExtraT")
 
 SLICE_S = 0.004
 """How long a list request runs before it yields to other work. The current batch is finished first."""
@@ -186,7 +182,9 @@ class RequestProcessor:
 
     # -- handler registration
 
-    def read(self, method: Call[RequestT, ReplyT], query: Callable[[RequestT], ReplyT]) -> None:
+    def read[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], query: Callable[[RequestT], ReplyT]
+    ) -> None:
         """Register a read method that queries the state."""
 
         async def handle(context: Context, request: RequestT) -> ReplyT:
@@ -196,7 +194,9 @@ class RequestProcessor:
 
         self.table.on_call(method, handle)
 
-    def check(self, method: Call[RequestT, ReplyT], start: Callable[[RequestT, User | None], Slices[ReplyT]]) -> None:
+    def check[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], start: Callable[[RequestT, User | None], Slices[ReplyT]]
+    ) -> None:
         """Register a method that checks a plan. After each time slice, it leaves as much time for other work."""
 
         async def handle(context: Context, request: RequestT) -> ReplyT:
@@ -216,7 +216,9 @@ class RequestProcessor:
 
         self.table.on_call(method, handle)
 
-    def list(self, method: Call[RequestT, ReplyT], query: Callable[[RequestT], Iterable[ReplyT]]) -> None:
+    def list[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], query: Callable[[RequestT], Iterable[ReplyT]]
+    ) -> None:
         """Register a list method that streams its results in batches, and yields to other work between them."""
 
         async def handle(context: Context, request: RequestT) -> AsyncIterator[ReplyT]:
@@ -232,7 +234,7 @@ class RequestProcessor:
 
         self.table.on_list(method, handle)
 
-    def write(
+    def write[RequestT: Value, ReplyT: Value](
         self,
         method: Call[RequestT, ReplyT],
         evaluate: Callable[[RequestT], RequestResult],
@@ -251,7 +253,7 @@ class RequestProcessor:
 
         self.table.on_call(method, handle)
 
-    def create(
+    def create[RequestT: Value, ReplyT: Value](
         self,
         method: Call[RequestT, ReplyT],
         evaluate: Callable[[RequestT, str], RequestResult],
@@ -298,7 +300,7 @@ class RequestProcessor:
         """Return the permission check for a caller in the current state."""
         return PermissionCheck(find_user(self.state, context.caller.addr), self.state)
 
-    def _complete(self, context: Context, request: RequestT) -> RequestT:
+    def _complete[RequestT: Value](self, context: Context, request: RequestT) -> RequestT:
         return self.permissions(context).complete(request)
 
     async def change(self, context: Context, evaluate: Callable[[], RequestResult], request: object = None) -> Object:
@@ -319,7 +321,7 @@ class RequestProcessor:
             await self.leader.wait_for_access_change(changed, min(within_s, ACCESS_WAIT_S))
         return changed
 
-    async def change_with_result(
+    async def change_with_result[ExtraT](
         self, context: Context, evaluate: Callable[[], tuple[RequestResult, ExtraT]]
     ) -> tuple[Object, ExtraT]:
         """Like ``change``, but also return an extra value from the last attempt of ``evaluate``."""

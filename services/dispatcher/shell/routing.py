@@ -307,7 +307,7 @@ class RoutingTablePublisher:
 
     # -- gateways
 
-    async def watch_routes(self, context: Context, request: WatchRoutes) -> AsyncGenerator[RouteTable, None]:
+    async def watch_routes(self, context: Context, request: WatchRoutes) -> AsyncGenerator[RouteTable]:
         """Stream the route table and its changes to a gateway.
 
         From now on, connection draining waits for this gateway's acknowledgments.
@@ -345,7 +345,7 @@ class RoutingTablePublisher:
 
     # -- nodes with overlay networks
 
-    async def watch_overlays(self, context: Context, request: WatchOverlays) -> AsyncGenerator[OverlayTable, None]:
+    async def watch_overlays(self, context: Context, request: WatchOverlays) -> AsyncGenerator[OverlayTable]:
         """Stream a node's overlay table and its changes.
 
         From now on, connection draining waits for this node's acknowledgments.

@@ -85,7 +85,7 @@ async def is_gateway_unreachable(node: Node, port: int, roots: bytes) -> bool:
     """Return whether a node's address is unreachable, or is another node's, because private addresses repeat."""
     try:
         _, writer = await asyncio.wait_for(asyncio.open_connection(node.status.addr, port), CONNECT_TIMEOUT_S)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return True
     try:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -93,7 +93,7 @@ async def is_gateway_unreachable(node: Node, port: int, roots: bytes) -> bool:
         await writer.start_tls(context, server_hostname=node.id, ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S)
     except ssl.SSLCertVerificationError as error:
         return error.verify_code not in _VALIDITY_ERRORS
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass  # A new gateway closes connections until it has its certificate.
     finally:
         writer.transport.abort()

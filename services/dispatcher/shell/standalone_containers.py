@@ -63,7 +63,7 @@ class StandaloneContainerApi:
                         partial(standalone_containers.is_attachment_ready_or_failed, state, service_id)
                     )
             return replace(standalone_containers.build_attachment_reply(state, service_id), warnings=alias_warnings)
-        except (SwarmError, asyncio.CancelledError):  # CancelledError means that the caller stopped waiting.
+        except SwarmError, asyncio.CancelledError:  # CancelledError means that the caller stopped waiting.
             await self._remove_attachment_service(context, service_id)
             raise
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from functools import cache, cached_property
-from typing import Generic, TypeVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -31,7 +30,6 @@ from swarmbus.kit.state.view import StoreView
 from swarmbus.kit.wire.chunking import split_stream_message
 from swarmbus.kit.wire.codec import encode
 
-BuilderT = TypeVar("BuilderT", RouteTableBuilder, OverlayTableBuilder)
 CHANGES_MAX = 64
 """A reader that falls this many changes behind gets the full table again."""
 HANDOVER_S, HANDOVER_WAITS_MAX = 0.5, 3
@@ -96,7 +94,7 @@ class _SharedOverlays:
         return tuple(split_stream_message(self.table))
 
 
-class _TableStreams(Generic[BuilderT]):
+class _TableStreams[BuilderT: (RouteTableBuilder, OverlayTableBuilder)]:
     """The streams that send one table, either routes or overlays, to its readers."""
 
     _watchers: Mapping[NodeId, object]
@@ -170,7 +168,7 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
                 self._restart_queue(watcher)
                 watcher.wake_up.notify()
 
-    async def watch(self, node: NodeId, request: WatchRoutes) -> AsyncGenerator[RouteTable, None]:
+    async def watch(self, node: NodeId, request: WatchRoutes) -> AsyncGenerator[RouteTable]:
         """Yield the parts of the route table and its changes for as long as this manager is the leader."""
         wake_up, group, queue = self.wake_ups.add(), self._groups.join(), deque([self._get_full_table()])
         watcher = self._watchers.setdefault(node, {})[wake_up] = _RouteSubscriber(node, wake_up, queue)
@@ -266,9 +264,7 @@ class OverlayStreams(_TableStreams[OverlayTableBuilder]):
         super().__init__(builder, interval_s)
         self._watchers: dict[NodeId, dict[StreamSignal, _OverlaySubscriber]] = {}
 
-    async def watch(
-        self, view: StoreView, node: NodeId, request: WatchOverlays
-    ) -> AsyncGenerator[_SharedOverlays, None]:
+    async def watch(self, view: StoreView, node: NodeId, request: WatchOverlays) -> AsyncGenerator[_SharedOverlays]:
         """Yield a node's overlay table and its changes for as long as this manager is the leader."""
         self.builder.set_tunnel_endpoint(view, node, request)
         wake_up, watcher = self.wake_ups.add(), _OverlaySubscriber(node, self.builder.get_node_networks(node))

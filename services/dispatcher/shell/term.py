@@ -14,7 +14,6 @@ import gc
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import TypeVar
 
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.core.control_loops import apply_volume_report, create_control_loops
@@ -83,9 +82,6 @@ BUSY_REPORT_S = 3.0
 """A write that has waited this long for a busy store is reported by ``why``."""
 SLICE_S = 0.002
 """How long the control loops run before they yield to other work. The current batch is finished first."""
-
-KeyT = TypeVar("KeyT", NodeId, TaskId)
-ResultT = TypeVar("ResultT")
 
 
 class LeaderTerm:
@@ -320,7 +316,7 @@ class LeaderTerm:
 
     # -- load reports
 
-    async def watch_routes(self, context: Context, request: WatchRoutes) -> AsyncGenerator[RouteTable, None]:
+    async def watch_routes(self, context: Context, request: WatchRoutes) -> AsyncGenerator[RouteTable]:
         """Stream the route table to a gateway. While the stream is open, no report means no traffic."""
         node, recorder = NodeId(context.caller.node_id), self.intake.recorder
         recorder.on_gateway_connected(node)
@@ -483,7 +479,7 @@ class LeaderTerm:
                 result = await self.store.propose(
                     proposal.ops, raise_conflict=False, timeout_s=self._settings.propose_timeout_s, cause=cause
                 )
-            except (Unavailable, DeadlineExceeded):
+            except Unavailable, DeadlineExceeded:
                 raise
             except ResourceExhausted as error:
                 # The store gave no retry delay, which means that the transaction will never fit.
@@ -513,7 +509,9 @@ class LeaderTerm:
 
     # -- waiting for the store
 
-    async def _wait_until_stored(self, waiters: dict[KeyT, list[_WriteWaiter]], keys: Sequence[KeyT]) -> None:
+    async def _wait_until_stored[KeyT: (NodeId, TaskId)](
+        self, waiters: dict[KeyT, list[_WriteWaiter]], keys: Sequence[KeyT]
+    ) -> None:
         if not keys:
             return
         waiter = _WriteWaiter(len(keys))
@@ -521,7 +519,9 @@ class LeaderTerm:
             waiters.setdefault(key, []).append(waiter)
         await waiter.future
 
-    def _notify_write_waiters(self, waiters: dict[KeyT, list[_WriteWaiter]], key: KeyT | None) -> None:
+    def _notify_write_waiters[KeyT: (NodeId, TaskId)](
+        self, waiters: dict[KeyT, list[_WriteWaiter]], key: KeyT | None
+    ) -> None:
         if key is not None:
             for waiter in waiters.pop(key, ()):
                 waiter.settle()
@@ -545,7 +545,7 @@ class _WriteWaiter:
             self.future.exception()
 
 
-async def run_cooperatively(work: Slices[ResultT]) -> ResultT:
+async def run_cooperatively[ResultT](work: Slices[ResultT]) -> ResultT:
     """Run long work in time slices, so that other tasks on the event loop, especially heartbeats, can run."""
     turns = run_in_time_slices(work, asyncio.get_running_loop().time)
     while True:
@@ -557,7 +557,7 @@ async def run_cooperatively(work: Slices[ResultT]) -> ResultT:
         await asyncio.sleep(0)
 
 
-def run_in_time_slices(work: Slices[ResultT], clock: Callable[[], float]) -> Slices[ResultT]:
+def run_in_time_slices[ResultT](work: Slices[ResultT], clock: Callable[[], float]) -> Slices[ResultT]:
     """Run the work, and pause only at the end of each time slice.
 
     Before each pause, run a garbage collection of the young generations. A large table is then scanned while it is

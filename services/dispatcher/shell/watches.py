@@ -89,7 +89,7 @@ class WatchStreams:
                     break
         return tuple(part for step in reversed(found[:limit]) for part in _split_message(step)), since
 
-    async def _iter_history_newest_first(self, search_terms: tuple[str, ...]) -> AsyncGenerator[AuditLogPage, None]:
+    async def _iter_history_newest_first(self, search_terms: tuple[str, ...]) -> AsyncGenerator[AuditLogPage]:
         """Yield all transactions that may mention these IDs or names, newest first."""
         since = self._buffer_start_version
         yield AuditLogPage(since, tuple(reversed(self._recent)))
@@ -149,7 +149,7 @@ class WatchStreams:
                     version = batch.version - 1
         return version
 
-    async def _stream_transactions_after(self, version: int) -> AsyncGenerator[Sequence[ChangeBatch], None]:
+    async def _stream_transactions_after(self, version: int) -> AsyncGenerator[Sequence[ChangeBatch]]:
         """Yield the transactions after a version indefinitely.
 
         Raises FailedPrecondition if they are no longer retained.
@@ -174,7 +174,7 @@ class WatchStreams:
         finally:
             self.wake_ups.remove(wake_up)
 
-    async def _next_batches_after(self, version: int) -> AsyncGenerator[Sequence[ChangeBatch], None]:
+    async def _next_batches_after(self, version: int) -> AsyncGenerator[Sequence[ChangeBatch]]:
         """Yield the next transactions after a version, from memory or the audit log.
 
         Yields nothing if those transactions are no longer retained.

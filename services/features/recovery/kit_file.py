@@ -87,7 +87,7 @@ def parse_kit(text: str, name: str) -> Kit:
         if data[-_CHECKSUM_BYTES:] != _compute_checksum(content):
             raise damaged
         return msgspec.json.decode(content, type=Kit)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         raise damaged from None
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hmac
 from enum import StrEnum
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -116,7 +116,6 @@ class Status(Value, frozen=True, kw_only=True):
     """The ID of another cluster that was recovered from this one's backups."""
 
 
-_RecordT = TypeVar("_RecordT", Settings, Status)
 _NAMES: Final = {Settings: SETTINGS_NAME, Status: STATUS_NAME}
 
 
@@ -125,7 +124,7 @@ def encode_record(record: Settings | Status) -> ResourceSpec:
     return ResourceSpec(annotations=annotations, kind=RECOVERY_KIND, payload=msgspec.json.encode(record))
 
 
-def decode_record(obj: Object | None, kind: type[_RecordT]) -> _RecordT | None:
+def decode_record[RecordT: (Settings, Status)](obj: Object | None, kind: type[RecordT]) -> RecordT | None:
     """Return the record that an object stores, or None if it is another object or can't be decoded."""
     if not isinstance(obj, Resource) or (obj.spec.kind, obj.name) != (RECOVERY_KIND, _NAMES[kind]):
         return None

@@ -41,7 +41,7 @@ class BuildRecord(Value, frozen=True, kw_only=True):
     def unpack_pins(self) -> dict[str, str]:
         try:
             pins = msgspec.json.decode(_decompress(self.packed_pins), type=dict[str, str])
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             return {}
         return {key: value for key, value in pins.items() if _PIN_KEY.fullmatch(key) and _PIN_VALUE.fullmatch(value)}
 

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -82,10 +82,7 @@ class _RollbackRequest(_StackRequest, frozen=True, kw_only=True):
         return (f"--to={self.to}", *self.flags, *(("--restore-volumes",) if self.restore_volumes else ()), self.stack)
 
 
-RequestT = TypeVar("RequestT", bound=_StackRequest)
-
-
-async def _parse_request(request: web.Request, kind: type[RequestT]) -> RequestT:
+async def _parse_request[RequestT: _StackRequest](request: web.Request, kind: type[RequestT]) -> RequestT:
     body = await read_json_body(request)
     try:
         parsed = msgspec.convert({key: body[key] for key in kind.__struct_fields__ if key in body}, kind)

@@ -120,7 +120,7 @@ class PendingConnection:
             preface = decode_relay_header(bytes(self._buffer[:count]))
         except BlockingIOError:
             return
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.close()
             return
         self._timer.cancel()

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractContextManager, aclosing, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -38,12 +38,10 @@ from swarmbus.kit.wire.codec import encode
 
 _NEEDING_CREDENTIAL = frozenset(each.name for each in sign_ins.USER_METHODS)
 
-ForwardedT = TypeVar("ForwardedT", Call[Any, Any], Feed[Any, Any])
-ReplyT = TypeVar("ReplyT", bound=Value)
 ReadPolicy = Callable[[], calls.AuthorizationState]
 
 
-def open_to_users(method: ForwardedT) -> ForwardedT:
+def open_to_users[ForwardedT: (Call[Any, Any], Feed[Any, Any])](method: ForwardedT) -> ForwardedT:
     """Return a method as the remote API exposes it, with the user role added if any user may call it."""
     return replace(method, roles=method.roles | {USER}) if method.name in MINIMUM_ROLE else method
 
@@ -79,7 +77,7 @@ class ApiRequestAuthorizer:
                 table.forward_feed(self._adapt_method_to_listener(method), self._make_stream_handler(method))
         table.forward_call(self._adapt_method_to_listener(WHOAMI), self._handle_whoami)
 
-    def register_local_method(
+    def register_local_method[ReplyT: Value](
         self, table: Table, method: Call[Empty, ReplyT], reply: Callable[[], Awaitable[ReplyT]]
     ) -> None:
         """Register a method that this gateway handles itself, for authorized callers."""
@@ -103,7 +101,7 @@ class ApiRequestAuthorizer:
             info = replace(info, ends_at=min(user.ends_at, session.ends_at), session_id=session.id)
         return encode(info)
 
-    def _adapt_method_to_listener(self, method: ForwardedT) -> ForwardedT:
+    def _adapt_method_to_listener[ForwardedT: (Call[Any, Any], Feed[Any, Any])](self, method: ForwardedT) -> ForwardedT:
         return open_to_users(method) if self._endpoint is calls.ListenerKind.REMOTE else method
 
     def authorize_request(self, method: AnyForwarded, context: Context, body: bytes) -> ProxiedApiRequest:

@@ -34,7 +34,7 @@ def connect_to_worker(path: Path) -> socket.socket | None:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         sock.connect(str(path))
-    except (FileNotFoundError, ConnectionRefusedError):
+    except FileNotFoundError, ConnectionRefusedError:
         sock.close()
         return None
     return sock
@@ -108,7 +108,7 @@ def kill_worker(path: Path, pid: int) -> None:
         command = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
         if os.fsencode(path) in command:
             portable.pidfd_send_signal(process, signal.SIGKILL)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return
     finally:
         os.close(process)

@@ -111,7 +111,7 @@ class DnsServer:
                         return
                     writer.write(struct.pack("!H", len(reply)) + reply)
                     await writer.drain()
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError:
             writer.transport.abort()
         finally:
             self._streams.discard(writer)

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -36,9 +35,6 @@ from swarmbus.kit.model.security.users import (
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.wire.codec import decode, encode
-
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
 
 LAST_SEEN_TIMEOUT_S = 10.0
 
@@ -93,7 +89,9 @@ class LastSeenTracker:
         )
         await self._call_control_api(extensions.UPDATE_RESOURCE, request)
 
-    async def _call_control_api(self, method: Call[RequestT, ReplyT], message: RequestT) -> ReplyT:
+    async def _call_control_api[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], message: RequestT
+    ) -> ReplyT:
         request = ProxiedApiRequest(
             name=method.name,
             owner=method.owner,

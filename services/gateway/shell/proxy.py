@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -42,8 +41,6 @@ from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
-
-ResultT = TypeVar("ResultT")
 
 LEADER_GRACE_S = 0.25
 """The grace period in which a replaced leader may still respond to requests in progress."""
@@ -124,7 +121,7 @@ class ApiProxy:
             request.name, request.body, timeout_s=self.seconds_until_deadline(request), meta=state.meta
         )
 
-    async def parts(self, request: ProxiedApiRequest) -> AsyncGenerator[bytes, None]:
+    async def parts(self, request: ProxiedApiRequest) -> AsyncGenerator[bytes]:
         """Yield the parts of a reply. After the first part, a failure is passed to the caller, which must retry."""
         state = _RequestState(self, request)
         has_started = False
@@ -143,7 +140,7 @@ class ApiProxy:
                     raise self._add_leader_to_error(error) from error
                 await state.prepare_retry_or_raise(error)
 
-    async def _await_response(self, state: _RequestState, response: Awaitable[ResultT]) -> ResultT:
+    async def _await_response[ResultT](self, state: _RequestState, response: Awaitable[ResultT]) -> ResultT:
         """Wait for another process to respond.
 
         Stop waiting if the manager that the request was sent to loses leadership, because that manager may be hung or
@@ -198,7 +195,7 @@ class ApiProxy:
             if state.local_timeout_s is not None:
                 stream.end(state.unresponsive_error())
 
-    async def feed(self, request: ProxiedApiRequest) -> AsyncGenerator[bytes, None]:
+    async def feed(self, request: ProxiedApiRequest) -> AsyncGenerator[bytes]:
         """Yield the bodies of a stream's items. After the first item, an error closes the stream."""
         state = _RequestState(self, request)
         has_started = False

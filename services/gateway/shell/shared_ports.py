@@ -91,5 +91,5 @@ def _read_cluster_id(directory: str) -> str | None:
         if find_ownership_problem(state_dir):
             return None
         return look_at_identity(state_dir / "certificates").cluster_id
-    except (SwarmError, OSError):
+    except SwarmError, OSError:
         return None

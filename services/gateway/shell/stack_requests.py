@@ -14,7 +14,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -32,8 +32,6 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.wire.codec import decode, decode_strict, encode
 
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
 _LISTS: dict[str, Call[control.ListRequest, Any]] = {
     "services": control.LIST_SERVICES,
     "secrets": secrets_configs.LIST_SECRETS,
@@ -53,12 +51,14 @@ QUERY_TIMEOUT_S = 10.0
 class UserRequestOperations(Protocol):
     """The operations that ``user_requests`` provides for all users."""
 
-    async def call_as_gateway(
+    async def call_as_gateway[RequestT: Value, ReplyT: Value](
         self, method: Call[RequestT, ReplyT], message: RequestT, cause: ProxiedApiRequest
     ) -> ReplyT:
         """Make a call on the gateway's behalf, within the deadline of the user's request."""
 
-    async def call_and_merge_parts(self, method: Call[RequestT, ReplyT], request: ProxiedApiRequest) -> ReplyT:
+    async def call_and_merge_parts[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], request: ProxiedApiRequest
+    ) -> ReplyT:
         """Return the complete reply, with its parts joined."""
 
 
@@ -86,7 +86,7 @@ class StackScopedRequestHandler:
             return filter_history(bounds, message.ref, reply)
         return rule.filter_reply(bounds, reply)  # type: ignore[no-any-return]
 
-    async def feed(self, method: Feed[Any, Any], request: ProxiedApiRequest, user: User) -> AsyncGenerator[Value, None]:
+    async def feed(self, method: Feed[Any, Any], request: ProxiedApiRequest, user: User) -> AsyncGenerator[Value]:
         """Yield a stream's items, filtered for this user."""
         rule = get_stack_access_rule(method.name, user)
         message = decode_strict(method.request, request.body)

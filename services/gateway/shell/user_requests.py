@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any
 
 from swarmbus.gateway.shell.proxy import ApiProxy, ProxiedApiRequest
 from swarmbus.gateway.shell.stack_requests import QUERY_TIMEOUT_S, StackScopedRequestHandler
@@ -32,8 +32,6 @@ from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.wire.chunking import encode_in_parts, join_parts
 from swarmbus.kit.wire.codec import decode, encode
 
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
 _WITH_SECRETS = frozenset(
     {secrets_configs.SecretList, secrets_configs.SecretReply, control.ObjectEvents, diagnosis.HistoryReply}
 )
@@ -58,9 +56,7 @@ class UserRequestHandler:
             reply = _redact_body(user.role, method.reply, await self._proxy.call(request))
         return await self._hide_system_secret_fingerprints(method.reply, reply, request, user)
 
-    async def parts(
-        self, method: Call[Any, Any], request: ProxiedApiRequest, user: User
-    ) -> AsyncGenerator[bytes, None]:
+    async def parts(self, method: Call[Any, Any], request: ProxiedApiRequest, user: User) -> AsyncGenerator[bytes]:
         """Yield the parts of the reply, each redacted for this user."""
         _check_filters(user.role, method.request, request.body)
         if user.stacks:
@@ -73,7 +69,7 @@ class UserRequestHandler:
                     method.reply, _redact_body(user.role, method.reply, part), request, user
                 )
 
-    async def feed(self, method: Feed[Any, Any], request: ProxiedApiRequest, user: User) -> AsyncGenerator[bytes, None]:
+    async def feed(self, method: Feed[Any, Any], request: ProxiedApiRequest, user: User) -> AsyncGenerator[bytes]:
         if user.stacks:
             async with aclosing(self._stacks.feed(method, request, user)) as seen:
                 async for each in seen:
@@ -108,7 +104,7 @@ class UserRequestHandler:
         )
         return encode(without_system_fingerprints(decode(kind, body), system))
 
-    async def call_as_gateway(
+    async def call_as_gateway[RequestT: Value, ReplyT: Value](
         self, method: Call[RequestT, ReplyT], message: RequestT, cause: ProxiedApiRequest
     ) -> ReplyT:
         """Make a call on the gateway's behalf, within the deadline of the user's request."""
@@ -119,7 +115,9 @@ class UserRequestHandler:
         )  # fmt: skip
         return await self.call_and_merge_parts(method, request)
 
-    async def call_and_merge_parts(self, method: Call[RequestT, ReplyT], request: ProxiedApiRequest) -> ReplyT:
+    async def call_and_merge_parts[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], request: ProxiedApiRequest
+    ) -> ReplyT:
         """Return the complete reply, with its parts joined."""
         if method.in_parts:
             async with aclosing(self._proxy.parts(request)) as parts:

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
-from typing import TypeVar
 
 from swarmbus.kit.bus.call_types import Caller, Limits, Meta, ResultCallback
 from swarmbus.kit.bus.channel import Channel, FrameTransport
@@ -36,10 +35,6 @@ from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.chunking import join_parts
 from swarmbus.kit.wire.codec import decode, encode, encode_frame
 
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
-ItemT = TypeVar("ItemT", bound=Value)
-DecodedT = TypeVar("DecodedT")
 _TIMED_OUT = Details(maybe_executed=True, reason=ErrorReason.TIMED_OUT)
 
 
@@ -79,7 +74,7 @@ class Connection(Channel):
         self._closes_when_idle = True
         self._close_if_idle()
 
-    async def call(
+    async def call[RequestT: Value, ReplyT: Value](
         self,
         method: Call[RequestT, ReplyT],
         request: RequestT,
@@ -96,7 +91,7 @@ class Connection(Channel):
             method.reply, await self.call_raw(method.name, body, timeout_s=until - self._loop.time(), meta=meta)
         )
 
-    async def _call_in_parts(
+    async def _call_in_parts[RequestT: Value, ReplyT: Value](
         self, method: Call[RequestT, ReplyT], body: bytes, until: float, meta: Meta | None
     ) -> ReplyT:
         """Receive a multipart reply, applying the call's timeout to each part."""
@@ -127,7 +122,7 @@ class Connection(Channel):
                 self._send(frames.Cancel(call))
             del future  # Break the reference cycle through the exception's traceback.
 
-    def start_call(
+    def start_call[RequestT: Value, ReplyT: Value](
         self,
         method: Call[RequestT, ReplyT],
         request: RequestT,
@@ -155,7 +150,7 @@ class Connection(Channel):
         self._start_call(method.name, encode(request), on_reply, timeout_s=time_left_s, meta=None)
 
     @asynccontextmanager
-    async def open(
+    async def open[RequestT: Value, ItemT: Value](
         self, method: Feed[RequestT, ItemT], request: RequestT, *, meta: Meta | None = None
     ) -> AsyncIterator[Inbox[ItemT]]:
         """Open a stream: ``async with connection.open(FEED, request) as items: async for item in items``.
@@ -180,7 +175,7 @@ class Connection(Channel):
         async with self._open_stream(name, body, meta, bytes, timeout_s=timeout_s) as items:
             yield items
 
-    def cast(self, method: Cast[RequestT], message: RequestT) -> bool:
+    def cast[RequestT: Value](self, method: Cast[RequestT], message: RequestT) -> bool:
         """Send a one-way message. Return False if the connection is lost or its send buffer is full."""
         if self._lost.done() or not self._send_queued():
             return False
@@ -189,7 +184,7 @@ class Connection(Channel):
         return self._link.send(data)
 
     @asynccontextmanager
-    async def _open_stream(
+    async def _open_stream[DecodedT](
         self,
         name: str,
         body: bytes,
@@ -205,7 +200,7 @@ class Connection(Channel):
             self._send(frames.Credit(call, credit))
 
         inbox: Inbox[DecodedT] = Inbox(window, send_flow_control_credit, decode_item)
-        self._feeds[call] = inbox  # type: ignore[assignment]  # put and end don't depend on the item type
+        self._feeds[call] = inbox
         try:
             yield inbox
         finally:

@@ -12,11 +12,9 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from swarmbus.kit.errors import InvalidArgument, SwarmError
-
-ItemT = TypeVar("ItemT")
 
 ITEM_COST_BYTES = 64
 """The credit charged for each item in addition to its size. This limits the number of tiny items in a window."""
@@ -48,7 +46,7 @@ class SendWindow:
                 self._waiter = None
 
 
-class Inbox(Generic[ItemT]):
+class Inbox[ItemT]:
     """The receiver's queue: an async iterator of decoded items, bounded by the window."""
 
     __slots__ = ("_consumed", "_decode", "_ended", "_error", "_held", "_items", "_return_credit", "_waiter", "_window")

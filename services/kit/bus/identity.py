@@ -171,7 +171,7 @@ def load_identity(directory: Path | str, *, secret: bytes = b"", unlock_keys: tu
     if temporary.exists():
         try:
             fresh = Identity(key, _read_required_file(temporary), roots)
-        except (DataLoss, NotFound):
+        except DataLoss, NotFound:
             return Identity(key, _read_required_file(directory / CERTIFICATE_FILE), roots)
         _finish_certificate_swap(temporary, directory / CERTIFICATE_FILE)
         return fresh

@@ -7,7 +7,6 @@ user input is validated separately.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable
-from typing import TypeVar
 
 from swarmbus.kit.bus.api import CallHandler, Context, FeedHandler
 from swarmbus.kit.bus.rpc import Table
@@ -16,23 +15,23 @@ from swarmbus.kit.messages.method import MANAGERS, Call, Feed
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
-ItemT = TypeVar("ItemT", bound=Value)
-
 
 class InputLimitingMethodTable(Table):
     def __init__(self, clock: Clock, *, trusted: bool) -> None:
         super().__init__(trusted=trusted)
         self._clock = clock
 
-    def on_call(self, method: Call[RequestT, ReplyT], handler: CallHandler[RequestT, ReplyT]) -> None:
+    def on_call[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], handler: CallHandler[RequestT, ReplyT]
+    ) -> None:
         def limited_handler(context: Context, request: RequestT) -> Awaitable[ReplyT]:
             return handler(context, clamp_message(request, self._clock.wall()))
 
         super().on_call(method, limited_handler if method.roles - MANAGERS else handler)
 
-    def on_feed(self, method: Feed[RequestT, ItemT], handler: FeedHandler[RequestT, ItemT]) -> None:
+    def on_feed[RequestT: Value, ItemT: Value](
+        self, method: Feed[RequestT, ItemT], handler: FeedHandler[RequestT, ItemT]
+    ) -> None:
         def limited_handler(context: Context, request: RequestT) -> AsyncIterator[ItemT]:
             return handler(context, clamp_message(request, self._clock.wall()))
 

@@ -24,5 +24,5 @@ def describe_account(uid: int, pid: int, proc: Path = Path("/proc")) -> str:
 def _find_name(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
-    except (KeyError, OverflowError):
+    except KeyError, OverflowError:
         return ""

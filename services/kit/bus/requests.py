@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -19,7 +18,6 @@ RETRY_MS = 200
 """The delay before retrying a request that a peer rejected because too many requests are in progress."""
 MULTIPART_TIMEOUT_FACTOR = 12
 """A multipart reply may take this multiple of its call's timeout, as long as parts keep arriving."""
-ResultT = TypeVar("ResultT")
 
 
 def request(
@@ -46,7 +44,7 @@ def check_message_size(name: str, size: int, limits: Limits) -> None:
         )
 
 
-def resolve_future(future: asyncio.Future[ResultT], result: ResultT | SwarmError) -> None:
+def resolve_future[ResultT](future: asyncio.Future[ResultT], result: ResultT | SwarmError) -> None:
     """Set a future's result or exception, unless the caller has stopped waiting."""
     if future.done():
         return

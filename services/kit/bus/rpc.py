@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -40,9 +40,6 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.wire.chunking import MessageChunker, encode_in_parts, join_parts
 from swarmbus.kit.wire.codec import decode, decode_strict, encode
 
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
-ItemT = TypeVar("ItemT", bound=Value)
 PROGRESS_INTERVAL_S = 1.0
 """The maximum interval between the parts of a reply that is built incrementally.
 
@@ -113,7 +110,9 @@ class Table:
         self._introduce = introduce
         self._entries: dict[str, Entry] = {}
 
-    def on_call(self, method: Call[RequestT, ReplyT], handler: CallHandler[RequestT, ReplyT]) -> None:
+    def on_call[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], handler: CallHandler[RequestT, ReplyT]
+    ) -> None:
         read = decode_strict if method.is_write else decode
 
         def run(context: Context, body: bytes) -> Awaitable[ReplyT]:
@@ -129,7 +128,9 @@ class Table:
         in_parts = stream_reply_parts if method.in_parts else None
         self._add_handler(CallEntry(name=method.name, roles=method.roles, run=run, pack=encode, parts=in_parts))
 
-    def on_list(self, method: Call[RequestT, ReplyT], handler: FeedHandler[RequestT, ReplyT]) -> None:
+    def on_list[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], handler: FeedHandler[RequestT, ReplyT]
+    ) -> None:
         """Register a call whose handler yields partial replies, each with some of the list's entries.
 
         The handler must yield at least one partial reply.
@@ -157,7 +158,9 @@ class Table:
             CallEntry(name=method.name, roles=method.roles, run=run, pack=encode, parts=stream_reply_parts)
         )
 
-    def on_prompt_call(self, method: Call[RequestT, ReplyT], handler: PromptHandler[RequestT, ReplyT]) -> None:
+    def on_prompt_call[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], handler: PromptHandler[RequestT, ReplyT]
+    ) -> None:
         """Register a handler that runs without an asyncio task, which is cheaper for very frequent calls.
 
         The handler must not block. It passes its reply to a callback, either immediately or later.
@@ -171,7 +174,9 @@ class Table:
 
         self._add_handler(PromptEntry(name=method.name, roles=method.roles, take=handle_request))
 
-    def on_feed(self, method: Feed[RequestT, ItemT], handler: FeedHandler[RequestT, ItemT]) -> None:
+    def on_feed[RequestT: Value, ItemT: Value](
+        self, method: Feed[RequestT, ItemT], handler: FeedHandler[RequestT, ItemT]
+    ) -> None:
         """Register a stream handler. Its async iterator is closed when the caller cancels or disconnects."""
 
         def open_stream(context: Context, body: bytes) -> AsyncIterator[ItemT]:
@@ -179,7 +184,7 @@ class Table:
 
         self._add_handler(FeedEntry(name=method.name, roles=method.roles, open=open_stream, pack=encode))
 
-    def on_cast(self, method: Cast[RequestT], handler: CastHandler[RequestT]) -> None:
+    def on_cast[RequestT: Value](self, method: Cast[RequestT], handler: CastHandler[RequestT]) -> None:
         """Register the handler for a one-way message. The handler must not block."""
 
         def handle_message(context: Context, body: bytes) -> None:
@@ -187,14 +192,16 @@ class Table:
 
         self._add_handler(CastEntry(name=method.name, roles=method.roles, take=handle_message))
 
-    def forward_call(
+    def forward_call[RequestT: Value, ReplyT: Value](
         self, method: Call[RequestT, ReplyT], handler: RawCallHandler, parts: RawFeedHandler | None = None
     ) -> None:
         """Register a call handler that takes encoded bytes, for proxies. ``parts`` serves multipart replies."""
         in_parts = parts if method.in_parts else None
         self._add_handler(CallEntry(name=method.name, roles=method.roles, run=handler, pack=bytes, parts=in_parts))
 
-    def forward_feed(self, method: Feed[RequestT, ItemT], handler: RawFeedHandler) -> None:
+    def forward_feed[RequestT: Value, ItemT: Value](
+        self, method: Feed[RequestT, ItemT], handler: RawFeedHandler
+    ) -> None:
         """Register a stream handler that takes encoded bytes, for proxies."""
         self._add_handler(FeedEntry(name=method.name, roles=method.roles, open=handler, pack=bytes))
 

@@ -87,5 +87,5 @@ async def fetch_join_info(host: str, port: int, timeout_s: float) -> bytes:
         raise DeadlineExceeded(
             f"the join endpoint on {display_address} did not respond within {timeout_s:g} s"
         ) from None
-    except (OSError, asyncio.IncompleteReadError):
+    except OSError, asyncio.IncompleteReadError:
         raise Unavailable(f"no join endpoint on {display_address}") from None

@@ -411,7 +411,7 @@ def _get_connection_property(first: zmq.Frame, name: str) -> str | None:
     """Return a property of a message's connection, or None if it is missing or isn't text."""
     try:
         return str(first.get(name))
-    except (zmq.ZMQError, UnicodeDecodeError):
+    except zmq.ZMQError, UnicodeDecodeError:
         return None
 
 

@@ -50,7 +50,7 @@ SettingsT = TypeVar("SettingsT", bound=ProcessSettings)
 Build = Callable[[SettingsT, AppDependencies], App]
 
 
-def run_process(
+def run_process[SettingsT: ProcessSettings](
     name: str, settings_class: type[SettingsT], build: Build[SettingsT], *, is_public: bool = False
 ) -> NoReturn:
     """Run the process ``name`` and exit with its exit code.
@@ -74,7 +74,7 @@ def _signal_on_parent_exit() -> None:
 
 
 class _ProcessLifecycle:
-    def __init__(self, name: str, settings: SettingsT, build: Build[SettingsT]) -> None:
+    def __init__[SettingsT: ProcessSettings](self, name: str, settings: SettingsT, build: Build[SettingsT]) -> None:
         self._name = name
         self._socket = settings.socket("supervisor")
         self._metrics_interval_s = settings.metrics_interval_s

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec.structs import fields
@@ -52,9 +52,6 @@ class ProcessSettings(msgspec.Struct, frozen=True, kw_only=True):
         return str(self.run_dir / f"{name}.sock")
 
 
-ProcessSettingsT = TypeVar("ProcessSettingsT", bound=ProcessSettings)
-
-
 def checked_state_dir(path: Path) -> Path:
     """Return the absolute path. Raises ValueError if it is too long for the node's socket paths."""
     absolute = path.absolute()
@@ -85,7 +82,7 @@ class SecretString:
         return self._text
 
 
-def load_settings(
+def load_settings[ProcessSettingsT: ProcessSettings](
     settings_class: type[ProcessSettingsT], environment: Mapping[str, str] = os.environ
 ) -> ProcessSettingsT:
     """Load the settings that the supervisor validated and passed in the environment."""

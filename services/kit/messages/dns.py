@@ -78,7 +78,7 @@ def parse_query(query: bytes) -> Question:
             extra_kind, size, _, version = struct.unpack_from("!HHBB", query, end + 5)
             has_edns = extra_kind == OPT
             bytes_max = max(PLAIN_BYTES_MAX, min(size, EDNS_BYTES_MAX)) if has_edns else PLAIN_BYTES_MAX
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise MalformedQuery from None
     raw = query[_HEADER.size : end + 4]
     return Question(

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable
 from enum import Enum
 from operator import is_
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -53,7 +53,6 @@ _STEPS = ((1024, 4096), (128, 4096), (128, 64), (0, 0))
 _NEWEST_LAST = {"saved"}
 """The list fields that have their newest items last. Truncating them removes items from the start."""
 
-ValueT = TypeVar("ValueT", bound=Value)
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -73,7 +72,7 @@ class _ClampState:
             raise InvalidArgument(f"the message has more than {ITEMS_MAX} items: split them across several requests")
 
 
-def clamp_message(value: ValueT, now: float) -> ValueT:
+def clamp_message[ValueT: Value](value: ValueT, now: float) -> ValueT:
     """Return a message with all values clamped, or the same object if none changed.
 
     Raises InvalidArgument if the message has too many items.
@@ -82,7 +81,7 @@ def clamp_message(value: ValueT, now: float) -> ValueT:
     return fit
 
 
-def truncate_to_size_limit(value: ValueT) -> ValueT:
+def truncate_to_size_limit[ValueT: Value](value: ValueT) -> ValueT:
     """Shrink a record to at most ``RECORD_BYTES_MAX``, by truncating long strings first and then long lists."""
     for text, items in _STEPS:
         if len(_encode(value)) <= RECORD_BYTES_MAX:
@@ -126,7 +125,7 @@ def _clamp_float(value: float, name: str, walk: _ClampState) -> float:
 def _clamp_list(value: tuple[Any, ...], name: str, walk: _ClampState) -> tuple[Any, ...]:
     walk.count_items(len(value))
     fit = tuple([_clamp_value(each, name, walk) for each in value])
-    return value if all(map(is_, fit, value)) else fit
+    return value if all(map(is_, fit, value, strict=False)) else fit
 
 
 def _clamp_dict(value: dict[Any, Any], name: str, walk: _ClampState) -> dict[Any, Any]:

@@ -10,7 +10,7 @@ a certificate.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -19,7 +19,6 @@ from swarmbus.kit.model.value import Value
 
 Request = TypeVar("Request", bound=Value)
 Reply = TypeVar("Reply", bound=Value)
-Item = TypeVar("Item", bound=Value)
 
 
 PROTOCOL = 1
@@ -55,7 +54,7 @@ OPEN = frozenset({ANYONE})
 TIMEOUT_S = 10.0
 
 
-class Call(Struct, Generic[Request, Reply], frozen=True, kw_only=True):
+class Call[Request: Value, Reply: Value](Struct, frozen=True, kw_only=True):
     """A method that has one request and one reply."""
 
     name: str
@@ -80,27 +79,35 @@ class Call(Struct, Generic[Request, Reply], frozen=True, kw_only=True):
         return self.roles == MANAGERS and not self.idempotent
 
 
-def declare_user_query(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
+def declare_user_query[Request: Value, Reply: Value](
+    name: str, request: type[Request], reply: type[Reply]
+) -> Call[Request, Reply]:
     """Declare a user's read request, which the dispatcher on any manager can handle."""
     return Call(name=name, request=request, reply=reply, owner=Owner.DISPATCHER, roles=MANAGERS, idempotent=True)
 
 
-def declare_user_list(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
+def declare_user_list[Request: Value, Reply: Value](
+    name: str, request: type[Request], reply: type[Reply]
+) -> Call[Request, Reply]:
     """Declare a user's read request whose reply can have any length."""
     return replace(declare_user_query(name, request, reply), in_parts=True)
 
 
-def declare_user_write(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
+def declare_user_write[Request: Value, Reply: Value](
+    name: str, request: type[Request], reply: type[Reply]
+) -> Call[Request, Reply]:
     """Declare a user's write request, which the leader's dispatcher handles."""
     return Call(name=name, request=request, reply=reply, owner=Owner.DISPATCHER, roles=MANAGERS, leader=True)
 
 
-def declare_node_report(name: str, request: type[Request], reply: type[Reply]) -> Call[Request, Reply]:
+def declare_node_report[Request: Value, Reply: Value](
+    name: str, request: type[Request], reply: type[Reply]
+) -> Call[Request, Reply]:
     """Declare an idempotent report from a node to the leader's dispatcher."""
     return declare_leader_call(name, request, reply, Owner.DISPATCHER, NODES)
 
 
-def declare_leader_call(
+def declare_leader_call[Request: Value, Reply: Value](
     name: str,
     request: type[Request],
     reply: type[Reply],
@@ -122,7 +129,7 @@ def declare_leader_call(
     )
 
 
-class Feed(Struct, Generic[Request, Item], frozen=True, kw_only=True):
+class Feed[Request: Value, Item: Value](Struct, frozen=True, kw_only=True):
     """One request, followed by a stream of items from the server until either side closes it."""
 
     name: str
@@ -133,14 +140,14 @@ class Feed(Struct, Generic[Request, Item], frozen=True, kw_only=True):
     leader: bool = False
 
 
-def declare_leader_stream(
+def declare_leader_stream[Request: Value, Item: Value](
     name: str, request: type[Request], item: type[Item], roles: frozenset[str]
 ) -> Feed[Request, Item]:
     """Declare a stream from the leader's dispatcher."""
     return Feed(name=name, request=request, item=item, owner=Owner.DISPATCHER, roles=roles, leader=True)
 
 
-class Cast(Struct, Generic[Request], frozen=True, kw_only=True):
+class Cast[Request: Value](Struct, frozen=True, kw_only=True):
     """A one-way message. It is delivered at most once and in order, and is dropped if the peer's queue is full."""
 
     name: str

@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Container, Mapping
 from functools import cache, partial
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 
@@ -41,7 +41,6 @@ from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 from swarmbus.kit.state.tables import Table, decode_object, encode_object
 
-ValueT = TypeVar("ValueT")
 _RECORD_MODULE = re.compile(r"swarmbus\.(kit\.model\.|features\.\w+\.(?!messages\b))")
 """Matches the modules whose types can have sensitive fields: the model, and all of a feature except its messages."""
 SENSITIVE_FIELDS = frozenset(
@@ -119,7 +118,7 @@ _ALWAYS_INSPECTED = frozenset({JoinTokens, ObjectEvent})
 """The record types that are inspected for every non-admin user."""
 
 
-def redact_for_role(role: UserRole, value: ValueT) -> ValueT:
+def redact_for_role[ValueT](role: UserRole, value: ValueT) -> ValueT:
     return value if role is UserRole.ADMIN else _redact(value, role is UserRole.VIEWER)
 
 

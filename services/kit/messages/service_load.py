@@ -7,7 +7,7 @@ strings; the types here limit every value when the rows are decoded.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
@@ -24,7 +24,6 @@ METRIC_COMMANDS_MAX = 2000
 
 Count = Annotated[int, Meta(ge=0, le=1 << 32)]
 Amount = Annotated[float, Meta(ge=0, le=1 << 53)]
-RowT = TypeVar("RowT")
 
 
 class ResponseCounts(Value, frozen=True, kw_only=True, array_like=True):
@@ -122,7 +121,7 @@ def unpack_usage(data: bytes) -> list[ServiceUsage]:
     return _unpack_rows(_USAGE, data)
 
 
-def _unpack_rows(decoder: msgspec.msgpack.Decoder[list[RowT]], data: bytes) -> list[RowT]:
+def _unpack_rows[RowT](decoder: msgspec.msgpack.Decoder[list[RowT]], data: bytes) -> list[RowT]:
     try:
         return decoder.decode(data) if data else []
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -12,17 +11,16 @@ from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec, NodeSpec, PortConfig, SecretSpec, ServiceSpec
 from swarmbus.kit.model.storage.volumes import VolumeSpec
 
-SpecT = TypeVar(
-    "SpecT",
-    bound=ServiceSpec | ClusterSpec | VolumeSpec | NodeSpec | SecretSpec | ConfigSpec | NetworkSpec | ResourceSpec,
-)
 
-
-def replace_labels(spec: SpecT, labels: dict[str, str]) -> SpecT:
+def replace_labels[
+    SpecT: ServiceSpec | ClusterSpec | VolumeSpec | NodeSpec | SecretSpec | ConfigSpec | NetworkSpec | ResourceSpec
+](spec: SpecT, labels: dict[str, str]) -> SpecT:
     return replace(spec, annotations=replace(spec.annotations, labels=labels))
 
 
-def add_labels(spec: SpecT, labels: dict[str, str]) -> SpecT:
+def add_labels[
+    SpecT: ServiceSpec | ClusterSpec | VolumeSpec | NodeSpec | SecretSpec | ConfigSpec | NetworkSpec | ResourceSpec
+](spec: SpecT, labels: dict[str, str]) -> SpecT:
     """Return a spec with more labels, which override those with the same keys."""
     return replace_labels(spec, spec.annotations.labels | labels)
 

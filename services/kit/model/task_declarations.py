@@ -117,7 +117,7 @@ def read_declaration(task: TaskSpec, kinds: Mapping[str, type[SystemTask]]) -> S
         if declaration.kind not in kinds or declaration.fingerprint != _fingerprint(task):
             return None
         return msgspec.convert(declaration.parameters, kinds[declaration.kind])
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return None
 
 

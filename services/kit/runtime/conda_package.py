@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from compression import zstd
 import json
 import os
 import re
 import sys
 import zipfile
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import suppress
 from functools import cache
 from pathlib import Path

@@ -99,6 +99,6 @@ def _read_sections(content: bytearray) -> dict[bytes, _Section]:
             bytes(content[names + name : content.index(0, names + name)]): _Section(header, offset, offset + size)
             for header, (name, offset, size) in zip(headers, entries, strict=True)
         }
-    except (struct.error, IndexError, ValueError, OverflowError):
+    except struct.error, IndexError, ValueError, OverflowError:
         return {}
     return sections if len(sections) == count else {}

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Self, TypeVar
+from typing import Self
 
 from swarmbus.kit.runtime.clock import Clock
-
-ResultT = TypeVar("ResultT")
 
 
 class Poll:
@@ -35,7 +33,7 @@ class Poll:
         self._has_started = True
 
 
-async def retry(attempt: Callable[[], Awaitable[ResultT]], poll: Poll, *retried: type[Exception]) -> ResultT:
+async def retry[ResultT](attempt: Callable[[], Awaitable[ResultT]], poll: Poll, *retried: type[Exception]) -> ResultT:
     """Repeat an attempt while it raises one of the ``retried`` errors. After the deadline, raise the last one."""
     async for _ in poll:
         try:

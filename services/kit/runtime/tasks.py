@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.runtime.log import Log
 
-ResultT = TypeVar("ResultT")
 _EXPECTED = (SwarmError, OSError, EOFError)
 """Errors with external causes, which the task's owner handles. Any other exception is a bug."""
 
@@ -27,7 +26,7 @@ class TaskOwner:
         self._failure: asyncio.Future[BaseException] | None = None
         self._closed = False
 
-    def spawn(self, name: str, work: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
+    def spawn[ResultT](self, name: str, work: Coroutine[Any, Any, ResultT]) -> asyncio.Task[ResultT]:
         """Run a coroutine as a task named ``owner/name``.
 
         If it raises an exception, ``failed`` returns that exception.

@@ -46,7 +46,7 @@ def is_allowed_path(path: Path | str) -> bool:
     try:
         with suppress(FileNotFoundError, NotADirectoryError):
             os.path.realpath(path, strict=True)
-    except (OSError, ValueError):  # The kernel can follow a path that is too long to check.
+    except OSError, ValueError:  # The kernel can follow a path that is too long to check.
         return False
     return Path(os.path.realpath(path)).is_relative_to(root)
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
-
-ResultT = TypeVar("ResultT")
 
 
-async def await_completion(future: asyncio.Future[ResultT]) -> ResultT:
+async def await_completion[ResultT](future: asyncio.Future[ResultT]) -> ResultT:
     """Wait for work in a thread to finish, even if the caller is cancelled.
 
     The work can't be interrupted, and later code must see its effects.

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
 from swarmbus.kit.model.cluster_specs import ExternalCa
 from swarmbus.kit.model.objects import Cluster, Config, Object, Resource, Secret
 from swarmbus.kit.model.objects_part import list_private_resource_kinds
-
-ObjectT = TypeVar("ObjectT", bound=Object)
 
 HIDDEN = "hidden"
 """Placeholder for a redacted secret. An update that contains it preserves the stored secret."""
@@ -40,12 +38,12 @@ def _redact_external_ca_key(signer: ExternalCa) -> ExternalCa:
     return replace(signer, options=options)
 
 
-def without_secrets(item: ObjectT) -> ObjectT:
+def without_secrets[ObjectT: Object](item: ObjectT) -> ObjectT:
     hide = _SECRET_STRIPPERS.get(cast("type[Object]", type(item)))
     return item if hide is None else cast("ObjectT", hide(item))
 
 
-def without_payload(item: ObjectT) -> ObjectT:
+def without_payload[ObjectT: Object](item: ObjectT) -> ObjectT:
     """Return an object for long-term retention: without secrets, and without the user-sized data of configs and
     resources.
     """

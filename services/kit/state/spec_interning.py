@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from sys import intern
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -22,8 +22,6 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.state.view import StoreView
-
-SpecT = TypeVar("SpecT", ServiceSpec, SpecVersion)
 
 _PARTS = ("annotations", "task", "endpoint")
 _encode = msgspec.msgpack.Encoder().encode
@@ -56,7 +54,7 @@ def _current_and_previous_specs(service: Service) -> Sequence[ServiceSpec]:
     return (service.spec,) if service.previous_spec is None else (service.spec, service.previous_spec)
 
 
-def _reuse_equal_fields(spec: SpecT, known: Sequence[ServiceSpec]) -> SpecT:
+def _reuse_equal_fields[SpecT: (ServiceSpec, SpecVersion)](spec: SpecT, known: Sequence[ServiceSpec]) -> SpecT:
     same: dict[str, object] = {}
     if known:
         for name in _PARTS:

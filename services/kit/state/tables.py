@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -73,8 +72,6 @@ class _LazyDecoderCache(dict[Table, msgspec.msgpack.Decoder[Object]]):
 _decoders = _LazyDecoderCache()
 _encoder = msgspec.msgpack.Encoder()
 
-ObjectT = TypeVar("ObjectT", bound=Object)
-
 
 def encode_object(item: Object) -> bytes:
     return _encoder.encode(item)
@@ -85,7 +82,7 @@ def decode_object(table: Table, data: bytes) -> Object:
     return _decoders[table].decode(data)
 
 
-def with_meta(item: ObjectT, meta: Meta) -> ObjectT:
+def with_meta[ObjectT: Object](item: ObjectT, meta: Meta) -> ObjectT:
     return replace(item, meta=meta)
 
 

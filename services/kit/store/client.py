@@ -136,7 +136,7 @@ class StoreClient:
         connection = await self._shared.get_connection()
         return (await connection.call(store.BARRIER, store.Barrier(), timeout_s=timeout_s)).version
 
-    async def stream_audit_log(self, request: store.AuditRequest) -> AsyncGenerator[store.AuditItem, None]:
+    async def stream_audit_log(self, request: store.AuditRequest) -> AsyncGenerator[store.AuditItem]:
         connection = await self._shared.get_connection()
         async with connection.open(store.AUDIT, request) as items:
             async for item in items:
@@ -147,7 +147,7 @@ class StoreClient:
         connection = await self._shared.get_connection()
         return await connection.call(store.STATUS, Empty())
 
-    async def watch_status(self) -> AsyncGenerator[store.RaftStatus | None, None]:
+    async def watch_status(self) -> AsyncGenerator[store.RaftStatus | None]:
         """Yield the Raft status immediately, and whenever the leader, term, readiness, or membership changes.
 
         Yields None while the raft process is unavailable. A leader must then stop acting, until the next item shows
@@ -169,7 +169,7 @@ class StoreClient:
                             yield status
                     finally:
                         heartbeat.stop()
-            except (Unavailable, DeadlineExceeded):
+            except Unavailable, DeadlineExceeded:
                 pass
             yield None
             await back_off.wait()

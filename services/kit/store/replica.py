@@ -78,7 +78,7 @@ class StoreReplica:
                 async for batch in self._receive_batches(connection):
                     back_off.reset()
                     yield batch
-            except (Unavailable, DeadlineExceeded, ResourceExhausted):
+            except Unavailable, DeadlineExceeded, ResourceExhausted:
                 pass
             await back_off.wait()
 

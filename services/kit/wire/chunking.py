@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterable, Iterable, Iterator
 from functools import cache
 from itertools import chain
-from typing import Generic, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -27,12 +26,10 @@ PART_BYTES = 64 << 10
 Several parts of this size fit in a stream's flow control window.
 """
 
-MessageT = TypeVar("MessageT", bound=Value)
-PartT = TypeVar("PartT", bound=Part)
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class MessageChunker(Generic[MessageT]):
+class MessageChunker[MessageT: Value]:
     """Packs the list entries of messages into evenly sized parts.
 
     The entries of a part are already encoded, so the only valid use of a part is to encode it.
@@ -80,7 +77,7 @@ def encode_in_parts(message: Value) -> Iterator[bytes]:
     yield from map(_encode, packer.finish())
 
 
-def join_parts(parts: Iterable[MessageT]) -> MessageT:
+def join_parts[MessageT: Value](parts: Iterable[MessageT]) -> MessageT:
     """Join parts into the original message. Raises Unavailable if the response ended before its first part."""
     all_parts = list(parts)
     if not all_parts:
@@ -94,7 +91,7 @@ def join_parts(parts: Iterable[MessageT]) -> MessageT:
     return replace(all_parts[-1], **whole)
 
 
-def split_stream_message(message: PartT) -> Iterator[PartT]:
+def split_stream_message[PartT: Part](message: PartT) -> Iterator[PartT]:
     """Split a stream message into parts for encoding.
 
     Optional fields that aren't lists appear only in the last part.
@@ -106,7 +103,7 @@ def split_stream_message(message: PartT) -> Iterator[PartT]:
     yield from packer.finish()
 
 
-async def join_stream_parts(parts: AsyncIterable[PartT]) -> AsyncGenerator[PartT, None]:
+async def join_stream_parts[PartT: Part](parts: AsyncIterable[PartT]) -> AsyncGenerator[PartT]:
     """Yield each message of a stream when its last part has arrived."""
     waiting: list[PartT] = []
     async for part in parts:

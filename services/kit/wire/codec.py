@@ -15,7 +15,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache, partial
-from typing import TypeVar, cast, get_args
+from typing import cast, get_args
 
 import msgpack
 import msgspec
@@ -37,8 +37,6 @@ _BINARY = (bytes,)
 """The types that msgspec must pass through unchanged, so that it doesn't convert bytes to and from Base64 text."""
 _AT = " - at `"
 
-StructT = TypeVar("StructT", bound=msgspec.Struct)
-DecodedT = TypeVar("DecodedT")
 
 _PREPARING = threading.Lock()
 _encoder = msgspec.msgpack.Encoder()
@@ -51,7 +49,7 @@ def encode(value: msgspec.Struct) -> bytes:
     return _encoder.encode(value)
 
 
-def decode(kind: type[StructT], data: bytes) -> StructT:
+def decode[StructT: msgspec.Struct](kind: type[StructT], data: bytes) -> StructT:
     """Decode a message. Raises InvalidArgument with the path of the invalid field."""
     if len(data) > BYTES_MAX:
         raise InvalidArgument.at(kind.__name__, f"has {len(data)} bytes, more than the {BYTES_MAX} allowed")
@@ -62,7 +60,7 @@ def decode(kind: type[StructT], data: bytes) -> StructT:
     return value
 
 
-def decode_strict(kind: type[StructT], data: bytes) -> StructT:
+def decode_strict[StructT: msgspec.Struct](kind: type[StructT], data: bytes) -> StructT:
     """Like ``decode``, but also reject unknown fields, because ignoring one would change the message's meaning."""
     value = decode(kind, data)
     try:
@@ -96,12 +94,12 @@ def decode_frame(data: bytes) -> frames.Frame | frames.Unknown:
 
 
 @cache
-def _get_decoder(kind: type[DecodedT]) -> msgspec.msgpack.Decoder[DecodedT]:
+def _get_decoder[DecodedT](kind: type[DecodedT]) -> msgspec.msgpack.Decoder[DecodedT]:
     with _PREPARING:
         return msgspec.msgpack.Decoder(kind)
 
 
-def prepare_type(kind: type[DecodedT]) -> type[DecodedT]:
+def prepare_type[DecodedT](kind: type[DecodedT]) -> type[DecodedT]:
     """Return a type that several threads can pass to msgspec.
 
     msgspec analyzes a type on first use. If another thread uses the type meanwhile, the process crashes with SIGSEGV.

@@ -100,7 +100,7 @@ def _read_header(header: bytes) -> tuple[bytes, int]:
         fields = json.loads(header)
         known = fields["format"] == FORMAT
         version, salt, cost = int(fields["version"]), bytes.fromhex(fields["salt"]), int(fields["cost"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise FailedPrecondition("the file is not a cluster backup") from None
     if not known:
         raise FailedPrecondition("the file is not a cluster backup")

@@ -258,7 +258,7 @@ async def _put_holders_first(
                 command = target.build_command(StoreOperation.HELD, source.image_id)
                 code, output, _ = await context.client.exec.run(task.id, command)
             has_image[task] = code == 0 and output.startswith(b"sha256:")
-        except (TimeoutError, SwarmError):
+        except TimeoutError, SwarmError:
             has_image[task] = None
 
     for start in range(0, len(target.tasks), PARALLEL_QUERIES):

@@ -13,7 +13,7 @@ from contextlib import suppress
 from http.client import HTTPException
 from pathlib import Path
 from ssl import SSLError
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
@@ -37,7 +37,6 @@ CONNECT_TIMEOUT_S: Final = 10.0
 _POLL_INTERVAL_S: Final = 0.2
 _LAYOUT: Final = 1
 """Change this whenever a code change makes the same packages produce other files."""
-_Result = TypeVar("_Result")
 
 
 class CondaRecipe(NamedTuple):
@@ -142,7 +141,7 @@ class CondaSelection(NamedTuple):
     def _read_lock(self) -> LockedRuntime | None:
         try:
             return msgspec.json.decode(self._lock_path.read_bytes(), type=LockedRuntime)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return None
 
     def _compute_key(self, lock: LockedRuntime) -> str:
@@ -172,8 +171,8 @@ def check_channel() -> None:
             raise FailedPrecondition(f"cannot connect to {channel}: {reason}") from None
 
 
-def run_until_canceled(request: RuntimeRequest, work: Coroutine[Any, Any, _Result]) -> _Result:
-    async def wait() -> _Result:
+def run_until_canceled[Result](request: RuntimeRequest, work: Coroutine[Any, Any, Result]) -> Result:
+    async def wait() -> Result:
         task = asyncio.create_task(work, name="packages")  # noqa: TID251 - asyncio.run cancels and awaits it
         while not (await asyncio.wait([task], timeout=_POLL_INTERVAL_S))[0]:
             if request.canceled.is_set():

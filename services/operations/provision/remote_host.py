@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from tempfile import TemporaryFile
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -20,7 +20,6 @@ from swarmbus.operations.provision import remote_install, remote_python
 from swarmbus.operations.ssh import command
 from swarmbus.operations.ssh.addresses import SSH
 
-_ResponseT = TypeVar("_ResponseT")
 _TERMINAL = threading.Lock()
 """Held while ssh may prompt, because hosts are contacted in parallel."""
 
@@ -52,14 +51,16 @@ class RemoteHost:
         host._may_prompt = self._may_prompt
         return host
 
-    def run_step(self, verb: str, response_type: type[_ResponseT], archive: bytes = b"", **request: Any) -> _ResponseT:
+    def run_step[ResponseT](
+        self, verb: str, response_type: type[ResponseT], archive: bytes = b"", **request: Any
+    ) -> ResponseT:
         """Run one step of the script on the host. Raises Unavailable or FailedPrecondition."""
         data = self._encode_request(verb, request) + archive
         done = self._run(partial(command.build_script_command, self.target, self._script), data)
         return self._decode_response(verb, response_type, done)
 
     @contextmanager
-    def hold_step(self, verb: str, response_type: type[_ResponseT], **request: Any) -> Iterator[_ResponseT]:
+    def hold_step[ResponseT](self, verb: str, response_type: type[ResponseT], **request: Any) -> Iterator[ResponseT]:
         """Run a step that continues after its response, until its input closes. An earlier step must have logged in."""
         argv = command.build_script_command(self.target, self._script, may_prompt=self._may_prompt)
         pipe, output, prefix = subprocess.PIPE, b"", remote_install.RESPONSE_PREFIX.encode()
@@ -83,9 +84,9 @@ class RemoteHost:
     def _encode_request(self, verb: str, request: dict[str, Any]) -> bytes:
         return command.build_script_input(self._script) + msgspec.json.encode({"verb": verb, **request}) + b"\n"
 
-    def _decode_response(
-        self, verb: str, response_type: type[_ResponseT], done: subprocess.CompletedProcess[bytes]
-    ) -> _ResponseT:
+    def _decode_response[ResponseT](
+        self, verb: str, response_type: type[ResponseT], done: subprocess.CompletedProcess[bytes]
+    ) -> ResponseT:
         try:
             return msgspec.json.decode(self._read_response(done), type=prepare_type(response_type))
         except msgspec.DecodeError as error:

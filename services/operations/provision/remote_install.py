@@ -532,7 +532,7 @@ def run_and_get_output(*command: str) -> str:
 
 def get_last_error_line(text: str) -> str:
     lines = [line for line in text.splitlines() if line.strip()] or ["no error message"]
-    return lines[-1][len(ERROR_PREFIX) :] if lines[-1].startswith(ERROR_PREFIX) else lines[-1]  # noqa: FURB188 - this script must run on Python 3.7, which lacks removeprefix
+    return lines[-1][len(ERROR_PREFIX) :] if lines[-1].startswith(ERROR_PREFIX) else lines[-1]
 
 
 if __name__ == "__main__":

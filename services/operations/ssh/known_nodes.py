@@ -80,7 +80,7 @@ def guess_targets(hosts: Iterable[str], like: str) -> list[str]:
 def load_known_nodes() -> KnownNodes:
     try:
         return msgspec.json.decode(_get_path().read_bytes(), type=prepare_type(KnownNodes))
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return KnownNodes()
 
 

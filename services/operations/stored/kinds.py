@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from swarmbus.client.api_part import import_attribute
 from swarmbus.kit.features import FeaturePart, load_parts
@@ -24,7 +24,7 @@ HELD_SUBJECTS: ContextVar[frozenset[str]] = ContextVar("held_subjects", default=
 """The lowercase subjects of the operation that the current task runs."""
 
 
-class Journal(Generic[CheckpointT]):
+class Journal[CheckpointT]:
     """The progress of one operation. This base class keeps it in memory, and the leader's subclass stores it."""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ def report_warning(context: Context, text: str) -> None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class OperationKind(Generic[ArgumentsT, CheckpointT, ResultT]):
+class OperationKind[ArgumentsT: Value, CheckpointT, ResultT]:
     """A kind of stored operation. Its three types are stored, so they hold no secrets, and new fields need defaults.
 
     ``run`` and ``undo`` execute in the leader's dispatcher, as a client with the user's permissions:

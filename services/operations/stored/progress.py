@@ -49,7 +49,7 @@ async def record_progress(context: Context, kind: str, scope: OperationScope) ->
         async with TaskOwner("progress") as owner:
             owner.spawn("reports", recorder.report_periodically())
             yield recorder
-    except (Exception, asyncio.CancelledError, KeyboardInterrupt):
+    except Exception, asyncio.CancelledError, KeyboardInterrupt:
         await recorder.report(OperationState.FAILED, is_incomplete=True)
         raise
     await recorder.report(OperationState.FAILED if recorder.has_failed else OperationState.SUCCEEDED)

@@ -154,7 +154,7 @@ def is_authentic_node_process(running: RunningNode, node: Node, unlock_key: str)
         try:
             unlock_keys = (parse_unlock_key(unlock_key),) if unlock_key else ()
             proof = derive_key_pair(decrypt_key(proof, unlock_keys, Path(KEY_FILE))).public
-        except (DataLoss, FailedPrecondition):
+        except DataLoss, FailedPrecondition:
             return False
     return proof == node.certificate.public_key
 

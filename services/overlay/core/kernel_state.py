@@ -13,7 +13,6 @@ exists in both states unreachable.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -33,9 +32,6 @@ PLAIN = "plain"
 
 _Peer = tuple[bytes, tuple[str, int]]
 """A tunnel peer: the node's public key and its UDP endpoint."""
-
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
 
 
 def network_device_name(network: NetworkId) -> str:
@@ -333,9 +329,11 @@ def _iter_holder_addresses(
                 yield virtual, next((each for each in addresses if (":" in each) == (":" in virtual)), "")
 
 
-def _find_new_or_changed_items(held: Mapping[KeyT, ValueT], wanted: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
+def _find_new_or_changed_items[KeyT, ValueT](
+    held: Mapping[KeyT, ValueT], wanted: Mapping[KeyT, ValueT]
+) -> dict[KeyT, ValueT]:
     return {key: value for key, value in wanted.items() if key not in held or held[key] != value}
 
 
-def _removed_keys(held: Mapping[KeyT, ValueT], wanted: Mapping[KeyT, ValueT]) -> tuple[KeyT, ...]:
+def _removed_keys[KeyT, ValueT](held: Mapping[KeyT, ValueT], wanted: Mapping[KeyT, ValueT]) -> tuple[KeyT, ...]:
     return tuple(key for key in held if key not in wanted)

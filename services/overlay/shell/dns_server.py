@@ -219,7 +219,7 @@ class NameServer:
                         return
                     writer.write(struct.pack("!H", len(found)) + found)
                     await writer.drain()
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError:
             writer.transport.abort()
         finally:
             _release_client_quota(self._streams, client)

@@ -12,7 +12,6 @@ import ctypes
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, run
 from swarmbus.kit.runtime.threads import await_completion
@@ -35,8 +34,6 @@ doesn't propagate to existing mount namespaces.
 """
 _NEW_NETWORK = 0x40000000
 _LIBC = ctypes.CDLL(None, use_errno=True)
-
-ResultT = TypeVar("ResultT")
 
 
 def get_namespace_path(name: str) -> str:
@@ -100,7 +97,7 @@ async def remove(name: str) -> None:
         await run("ip", "netns", "del", name)
 
 
-def call_in_namespace(path: str, function: Callable[[], ResultT]) -> ResultT:
+def call_in_namespace[ResultT](path: str, function: Callable[[], ResultT]) -> ResultT:
     """Call a function in a namespace and return its result. A socket that it opens stays in that namespace. Blocks."""
 
     def enter_and_call() -> ResultT:
@@ -118,6 +115,6 @@ def call_in_namespace(path: str, function: Callable[[], ResultT]) -> ResultT:
         return pool.submit(enter_and_call).result()
 
 
-async def call_in_namespace_async(path: str, function: Callable[[], ResultT]) -> ResultT:
+async def call_in_namespace_async[ResultT](path: str, function: Callable[[], ResultT]) -> ResultT:
     """Run ``inside`` outside the event loop. The call completes even if the caller is canceled."""
     return await await_completion(asyncio.get_running_loop().run_in_executor(None, call_in_namespace, path, function))

@@ -33,7 +33,7 @@ class CounterFile:
         self.counters = HandshakeCounters(incarnation)
         try:
             stored = msgspec.json.decode(self._path.read_bytes(), type=StoredCounters)
-        except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
+        except FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError:
             return
         if stored.incarnation == incarnation:
             self.counters = HandshakeCounters(incarnation, stored.meetings, is_older=stored.is_older)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -25,7 +24,6 @@ from swarmbus.raft.shell.recovery import FORCED, read_snapshot_and_log
 from swarmbus.raft.shell.snapshots import SUFFIX
 
 ATTEMPTS_MAX = 5
-ResultT = TypeVar("ResultT")
 
 
 class MemberAddress(msgspec.Struct, frozen=True, kw_only=True):
@@ -238,7 +236,7 @@ def _read_data_keys(path: Path, unlock_key: bytes) -> tuple[bytes, ...]:
     return parse_plaintext_keys(content, path)
 
 
-def retry_on_deleted_files(read: Callable[[], ResultT]) -> ResultT:
+def retry_on_deleted_files[ResultT](read: Callable[[], ResultT]) -> ResultT:
     """Run a read, and retry it if a running member deletes a file in the meantime."""
     for _ in range(ATTEMPTS_MAX - 1):
         try:

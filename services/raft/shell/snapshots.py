@@ -119,7 +119,7 @@ class RaftSnapshotStore:
         incoming.finish()
         try:
             assembly = _load_snapshot_file(incoming.path, self._data_keys)
-        except (DataLoss, Outdated):
+        except DataLoss, Outdated:
             self._disk.remove(incoming.path)
             raise
         self._move_into_place(incoming.path, index)

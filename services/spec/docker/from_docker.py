@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from enum import StrEnum
 from itertools import chain
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -31,7 +30,6 @@ from swarmbus.spec.settings import CONTAINER, HEALTH, PLACEMENT, RESOURCES, REST
 
 _UNSET_HEALTH_CHECK = specs.HealthCheck(interval_s=0.0, timeout_s=0.0, retries=0, start_interval_s=0.0)
 _SECCOMP_MODES = frozenset({"", "default", "unconfined", "custom"})
-ChoiceT = TypeVar("ChoiceT", bound=StrEnum)
 
 
 def parse_service_spec(value: object, old: specs.ServiceSpec | None, *, registry_auth: str = "") -> specs.ServiceSpec:
@@ -364,7 +362,7 @@ def _port_identity_key(port: specs.PortConfig) -> tuple[object, ...]:
     return port.protocol, port.target_port, port.published_port, port.publish_mode
 
 
-def _parse_enum_value(kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
+def _parse_enum_value[ChoiceT: StrEnum](kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
     try:
         return kind(text)
     except ValueError:

@@ -8,7 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -27,8 +27,6 @@ from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.flags.log_driver import changed_log_driver
 from swarmbus.spec.flags.table_settings import add_and_remove_items
 from swarmbus.spec.text_files import read_user_file
-
-ItemT = TypeVar("ItemT")
 
 
 def check_port_removals(reading: ErrorCollector, ports: Sequence[PortConfig], flags: argparse.Namespace) -> None:
@@ -153,7 +151,7 @@ def build_container_list_fields(
 # -- Adding and removing items
 
 
-def _add_and_remove_by_key(
+def _add_and_remove_by_key[ItemT](
     old: tuple[ItemT, ...], added: Iterable[ItemT], removed: Iterable[str], key: Callable[[ItemT], str]
 ) -> tuple[ItemT, ...]:
     remaining = {key(item): item for item in old}

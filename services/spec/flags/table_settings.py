@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.settings import PartT, SettingDefinition, SpecSectionSettings
 from swarmbus.spec.value_types import ValueShape
-
-ItemT = TypeVar("ItemT")
 
 
 def apply_flags_to_section(
@@ -50,7 +48,9 @@ def _apply_setting_flag(
     return {key: value for key, value in {**old, **dict(added)}.items() if key not in removed_items}
 
 
-def add_and_remove_items(old: tuple[ItemT, ...], added: Iterable[ItemT], removed: Iterable[ItemT]) -> tuple[ItemT, ...]:
+def add_and_remove_items[ItemT](
+    old: tuple[ItemT, ...], added: Iterable[ItemT], removed: Iterable[ItemT]
+) -> tuple[ItemT, ...]:
     removed_items = list(removed)
     remaining = [item for item in old if item not in removed_items]
     return (*remaining, *(item for item in dict.fromkeys(added) if item not in remaining))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from io import StringIO
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import yaml
 from msgspec import Struct, field
@@ -23,7 +23,6 @@ from swarmbus.spec.suggestions import did_you_mean, find_closest_name
 if TYPE_CHECKING:
     from pathlib import Path
 
-ValueT = TypeVar("ValueT")
 DEPTH_MAX = 50
 VALUES_MAX = 1_000_000
 """The maximum number of values in a file after aliases are expanded."""
@@ -286,7 +285,7 @@ class YamlElement(Struct, frozen=True, kw_only=True):
             self.add_error(error.message, name, hint)
             return None
 
-    def parse_or_default(self, parse: Parse[ValueT], default: ValueT) -> ValueT:
+    def parse_or_default[ValueT](self, parse: Parse[ValueT], default: ValueT) -> ValueT:
         text = self.as_text()
         return (
             default

@@ -121,5 +121,5 @@ def _find_route_source_address(destination: str) -> str:
         with socket.socket(family, kind, protocol) as probe:
             probe.connect(address)
             return str(probe.getsockname()[0])
-    except (OSError, UnicodeError):  # UnicodeError means that the hostname is invalid.
+    except OSError, UnicodeError:  # UnicodeError means that the hostname is invalid.
         return ""

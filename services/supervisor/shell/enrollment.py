@@ -10,7 +10,6 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
-from typing import TypeVar
 
 from swarmbus.kit.bus.api import LocalAddress, RemoteAddress
 from swarmbus.kit.bus.identity import (
@@ -51,10 +50,6 @@ FORMER_ROOTS_FILE = "swarm-former-roots.txt"
 FORMER_ROOTS_MAX = 100
 """The maximum number of digests of former root certificates to keep. The oldest are dropped first."""
 
-RequestT = TypeVar("RequestT", bound=Value)
-ResponseT = TypeVar("ResponseT", bound=Value)
-ManagerT = TypeVar("ManagerT", bound=str | ManagerPeer)
-ResultT = TypeVar("ResultT")
 
 _UNREACHABLE_ERRORS = (Unavailable, DeadlineExceeded)
 
@@ -230,7 +225,7 @@ class NodeEnrollment:
         except InvalidArgument:
             raise Unavailable(f"the server at {endpoint} is not a manager's join endpoint") from None
 
-    async def _try_each_manager(
+    async def _try_each_manager[ManagerT: str | ManagerPeer, ResultT](
         self,
         managers: Iterable[ManagerT],
         send: Callable[[ManagerT], Awaitable[ResultT]],
@@ -252,7 +247,7 @@ class NodeEnrollment:
                     problem = error
         raise problem or Unavailable("no manager is known: this node has no manager address")
 
-    async def _call_manager(
+    async def _call_manager[RequestT: Value, ResponseT: Value](
         self, peer: ManagerPeer, method: Call[RequestT, ResponseT], request: RequestT, *, returning: bool = False
     ) -> ResponseT:
         """Send a request to a manager.

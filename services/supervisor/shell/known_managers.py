@@ -56,7 +56,7 @@ def default_mesh_port(settings: NodeSettings) -> int:
         return MESH_PORT
     try:
         return msgspec.json.decode((settings.state_dir / "state.json").read_bytes(), type=_StateFile).mesh_port
-    except (OSError, msgspec.DecodeError):  # Ignore the error here, because ``load_managers`` reports it.
+    except OSError, msgspec.DecodeError:  # Ignore the error here, because ``load_managers`` reports it.
         return 0
 
 

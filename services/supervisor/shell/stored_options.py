@@ -26,7 +26,7 @@ def load_options(state_dir: Path) -> StoredOptions:
         if path.exists() and (why := find_ownership_problem(path, below=state_dir)):
             raise InvalidArgument.at(str(path), f"is not safe from changes by other users: {why}")
         return msgspec.convert(json.loads(path.read_bytes()), StoredOptions)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # The node reports an unusable state directory.
+    except FileNotFoundError, NotADirectoryError, PermissionError:  # The node reports an unusable state directory.
         return StoredOptions()
     except (OSError, ValueError) as error:
         hint = "delete it, and start the node with all of its options"

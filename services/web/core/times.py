@@ -48,7 +48,7 @@ def parse_time(text: str, path: str) -> float:
             return seconds
     try:
         return datetime.fromisoformat(text).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise BadRequest.at(path, "is not a valid time", text[:80]) from None
 
 

@@ -66,7 +66,7 @@ async def _fetch_storage_objects(client: Client) -> StorageObjects:
 
 async def stream_dashboard_state(
     client: Client, clock: Clock, usage: UsageReader, *, show_sensitive: bool = True, no_trunc: bool = False
-) -> AsyncGenerator[Json, None]:
+) -> AsyncGenerator[Json]:
     """Yield the full dashboard state now and after each change of the store or the issues. In between, yield usage.
 
     A partial update has only the changed keys, and the client merges it into its current state. Raises a SwarmError if

@@ -121,7 +121,7 @@ class EngineProxy:
                 method, _build_engine_url(path), timeout=aiohttp.ClientTimeout(QUERY_TIMEOUT_S)
             ) as response:
                 return json.loads(await response.read()) if response.ok else None
-        except (aiohttp.ClientError, TimeoutError, ValueError):
+        except aiohttp.ClientError, TimeoutError, ValueError:
             return None
 
     async def find_network(self, ref: str) -> Json | None:

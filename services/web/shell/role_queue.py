@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TypeVar, TypeVarTuple
 
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.security.shared_pool import SharedPool
 from swarmbus.kit.model.security.users import UserRole
 
-ResultT = TypeVar("ResultT")
-ArgumentsT = TypeVarTuple("ArgumentsT")
 QUEUED_MAX = 8
 """The number of running and waiting requests that the users of each role share."""
 
@@ -29,7 +26,7 @@ class RoleQueue:
             async with lock:
                 yield
 
-    async def run_in_thread(
+    async def run_in_thread[*ArgumentsT, ResultT](
         self, caller: CallerInfo, function: Callable[[*ArgumentsT], ResultT], *arguments: *ArgumentsT
     ) -> ResultT:
         """Call a function in the caller's turn. A thread can't be stopped, so a canceled request keeps its turn."""

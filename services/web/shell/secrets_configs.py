@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from aiohttp import web
 from msgspec.structs import replace
@@ -30,7 +30,6 @@ FILTERS = ("id", "label", "name", "names")
 
 SpecT = TypeVar("SpecT", bound=SecretSpec | ConfigSpec)
 FoundT_co = TypeVar("FoundT_co", covariant=True)
-PayloadT = TypeVar("PayloadT", bound=Secret | Config)
 
 
 class SecretOrConfigClient(Protocol[FoundT_co, SpecT]):
@@ -47,7 +46,7 @@ class SecretOrConfigClient(Protocol[FoundT_co, SpecT]):
     async def remove(self, ref: str) -> FoundT_co: ...
 
 
-class SecretOrConfigHandlers(Generic[PayloadT, SpecT]):
+class SecretOrConfigHandlers[PayloadT: Secret | Config, SpecT: SecretSpec | ConfigSpec]:
     def __init__(
         self,
         noun: str,
@@ -156,7 +155,7 @@ def _parse_config_spec(value: object) -> ConfigSpec:
         )
 
 
-def _with_old_values(requested: SpecT, old: SpecT) -> SpecT:
+def _with_old_values[SpecT: SecretSpec | ConfigSpec](requested: SpecT, old: SpecT) -> SpecT:
     """Return the requested spec, with the old values for omitted fields."""
     name, templating = requested.annotations.name or old.annotations.name, requested.templating or old.templating
     spec = replace(requested, annotations=replace(requested.annotations, name=name), templating=templating)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from swarmbus.client.connection import IN_NAME_OF, REDACT_REPLY
 from swarmbus.kit.errors import Conflict
@@ -17,8 +16,6 @@ from swarmbus.kit.model.objects import Node, Service
 
 SPECS_MAX = 1024
 ATTEMPTS_MAX = 10
-
-ObjectT = TypeVar("ObjectT", Node, Service)
 
 
 class SpecVersionCache:
@@ -36,7 +33,7 @@ class SpecVersionCache:
         if len(self._specs) > SPECS_MAX:
             self._specs.popitem(last=False)
 
-    async def write(
+    async def write[ObjectT: (Node, Service)](
         self, find: Callable[[], Awaitable[ObjectT]], version: int, put: Callable[[ObjectT, int], Awaitable[object]]
     ) -> None:
         """Write an object that the client read at ``version``, ignoring the cluster's own updates since then.

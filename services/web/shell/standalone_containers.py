@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from swarmbus.kit.bus.connection import Connection
@@ -23,9 +21,6 @@ from swarmbus.kit.messages.standalone_containers import (
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.value import Value
-
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
 
 
 class ContainerAttachmentClient:
@@ -51,7 +46,9 @@ class ContainerAttachmentClient:
         await self._link.close()
         await self._local.close()
 
-    async def _call_leader(self, method: Call[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def _call_leader[RequestT: Value, ReplyT: Value](
+        self, method: Call[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT:
         """Retry a call until the leader responds. The calls are idempotent."""
         clock, back_off = self._runtime.clock, BackOff()
         deadline = clock.monotonic() + ADMIT_TIMEOUT_S

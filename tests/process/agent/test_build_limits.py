@@ -58,7 +58,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BuildCluster]:
 def is_serving(cluster: BuildCluster) -> bool:
     try:
         return bool(cluster.get(PORT))
-    except (OSError, AssertionError):
+    except OSError, AssertionError:
         return False
 
 

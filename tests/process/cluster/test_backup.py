@@ -35,7 +35,7 @@ def fetch(port: str) -> bytes:
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}", timeout=2) as reply:
             body: bytes = reply.read()
-    except (urllib.error.URLError, OSError):
+    except urllib.error.URLError, OSError:
         return b""
     return body
 

@@ -210,7 +210,7 @@ def test_service_rm_removes_service_and_closes_port(cluster: SharedCluster) -> N
             get(port)
         except ConnectionRefusedError:
             return True
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         return False
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from compression import zstd
 import asyncio
 import contextlib
 import hashlib
@@ -14,6 +13,7 @@ import struct
 import zlib
 from collections import Counter
 from collections.abc import AsyncIterator
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -24,7 +24,6 @@ from msgspec.structs import replace
 
 from swarmbus.gateway.core.http import http2_session as h2s
 from swarmbus.gateway.plane.resources.compression_scheduler import load_codings
-from swarmbus.gateway.plane.resources.optional_packages import import_installed
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig
 from tests.process.data_plane.test_http_ports import Browser, http_tasks, send_raw, show
 from tests.process.data_plane.test_mesh import two_nodes

@@ -385,7 +385,7 @@ class UdpVisitor:
             try:
                 await loop.sock_sendall(self.sock, data)
                 response = await asyncio.wait_for(loop.sock_recv(self.sock, 65535), 0.5)
-            except (TimeoutError, ConnectionRefusedError):
+            except TimeoutError, ConnectionRefusedError:
                 continue
             name, _, echoed = response.partition(b":")
             assert echoed == data

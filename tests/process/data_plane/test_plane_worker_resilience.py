@@ -15,7 +15,6 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from swarmbus.gateway.plane.channel import WorkerControlChannel
 from swarmbus.gateway.plane.messages import (
@@ -53,8 +52,6 @@ from tests.support.running import run_async
 from tests.support.seeds import SEED
 from tests.support.waiting import DEADLINE_S, eventually, scaled
 
-Kind = TypeVar("Kind")
-
 STEPS = int(os.environ.get("PLANE_STEPS", "600"))
 CHECK_EVERY_STEPS = 25
 
@@ -84,7 +81,7 @@ class FakeGateway:
     def send(self, message: Message, listener: socket.socket | None = None) -> None:
         self._channel.send(message, listener)
 
-    def receive(self, kind: type[Kind]) -> Kind:
+    def receive[Kind](self, kind: type[Kind]) -> Kind:
         """Wait for and return the latest message of a type."""
         while kind not in self._received:
             assert select.select([self._channel.sock], [], [], DEADLINE_S)[0], f"no {kind.__name__}: the worker hangs"

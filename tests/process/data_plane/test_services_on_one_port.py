@@ -71,7 +71,7 @@ def responds_with(address: str, port: int, name: str, text: str) -> bool:
     connection = Site(address, port, name)
     try:
         return connection.fetch() == (200, text)
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
     finally:
         connection.close()

@@ -81,7 +81,7 @@ class Listeners:
         """Return whether a listener rejects an identity."""
         try:
             await self.dial(identity, address, certificate)
-        except (Unauthenticated, PermissionDenied):
+        except Unauthenticated, PermissionDenied:
             return True
         except Unavailable as error:
             return "has expired" in str(error)
@@ -92,11 +92,11 @@ class Listeners:
         connection = await self.dial(identity, address, certificate)
         try:
             await connection.call(control.GET_CLUSTER, control.GetRequest(ref="default"))
-        except (Unauthenticated, PermissionDenied, Unimplemented):
+        except Unauthenticated, PermissionDenied, Unimplemented:
             try:
                 async with connection.open(consensus.SNAPSHOT, SnapshotRequest()) as chunks:
                     await anext(aiter(chunks))
-            except (Unauthenticated, PermissionDenied, Unimplemented):
+            except Unauthenticated, PermissionDenied, Unimplemented:
                 return True
         return False
 

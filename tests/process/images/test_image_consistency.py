@@ -52,7 +52,7 @@ def _responds(address: str) -> bool:
     try:
         with urllib.request.urlopen(f"http://{address}/v2/", timeout=scaled(30)) as response:
             return bool(response.status == 200)
-    except (urllib.error.URLError, ConnectionError):
+    except urllib.error.URLError, ConnectionError:
         return False
 
 

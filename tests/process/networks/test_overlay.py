@@ -195,19 +195,19 @@ def test_service_is_reachable_again_after_node_failure(hosts: EngineHosts) -> No
 def _serves(hosts: EngineHosts, service: str, name: str, port: int) -> bool:
     try:
         return bool(fetch(hosts.container_namespace(0, service), name, port))
-    except (OSError, LookupError, IndexError):
+    except OSError, LookupError, IndexError:
         return False
 
 
 def _resolves_to(namespace: str, name: str, address: str) -> bool:
     try:
         return names_in(namespace, name) == [address]
-    except (OSError, LookupError):
+    except OSError, LookupError:
         return False
 
 
 def _responds(namespace: str, name: str) -> bool:
     try:
         return fetch(namespace, name) == "here\n"
-    except (OSError, LookupError):
+    except OSError, LookupError:
         return False

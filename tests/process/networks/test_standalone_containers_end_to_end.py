@@ -59,7 +59,7 @@ def responds(namespace: str, name: str, server: str) -> bool:
     """Return whether a service responds. It may still be starting."""
     try:
         return fetch(namespace, names_in(namespace, name, server=server)[0]) == "data\n"
-    except (LookupError, OSError):
+    except LookupError, OSError:
         return False
 
 

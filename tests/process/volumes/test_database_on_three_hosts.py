@@ -57,7 +57,7 @@ class Shop:
             try:
                 with urllib.request.urlopen(url, order_text.encode() or None, timeout=scaled(20)) as response:
                     results.append(response.read().decode().splitlines())
-            except (urllib.error.URLError, ConnectionError, TimeoutError, HTTPException):
+            except urllib.error.URLError, ConnectionError, TimeoutError, HTTPException:
                 return
 
         in_network(self._hosts.cables.namespace(number), visit)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace
@@ -34,7 +33,6 @@ from tests.support.simulated.convergence import MemorySwarm, a_node
 from tests.support.simulated.simulated_control import SOCKET, methods_of
 from tests.unit.dispatcher.test_local_volumes import add_copies
 
-T = TypeVar("T")
 INSTANCE = definitions.build_instance("prod", Engine.POSTGRES, 18, "0a0a")
 PROD = Database(name="prod", engine=Engine.POSTGRES, instance=INSTANCE, port=30500, has_network=True, is_stopped=True)
 CONFINED = replace(PROD, is_confined=True)
@@ -66,7 +64,7 @@ class Cluster(MemorySwarm):
     def add_service(self, spec: ServiceSpec) -> None:
         self.write(create(Service(id=ServiceId(spec.annotations.name), spec=spec)))
 
-    def run(self, workflow: Callable[[Context], Awaitable[T]], role: UserRole = UserRole.ADMIN) -> T:
+    def run[T](self, workflow: Callable[[Context], Awaitable[T]], role: UserRole = UserRole.ADMIN) -> T:
         """Run a workflow for a user with a role. The leader doesn't check that user's permissions."""
 
         async def get_caller(*_: object) -> control.CallerInfo:

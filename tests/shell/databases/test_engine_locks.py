@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace
@@ -23,7 +22,6 @@ from tests.shell.databases.test_database_permissions import PROD, REFERENCES, Cl
 from tests.support.fakes.engine_channel import write_channel
 from tests.support.simulated.convergence import a_node
 
-T = TypeVar("T")
 POSTGRES = (Engine.POSTGRES, 18)
 BUNDLED = read_lock(*POSTGRES)["x86_64"]
 
@@ -33,7 +31,7 @@ class LockedCluster(Cluster):
         super().__init__()
         self.channel, self.lines = channel, list[str]()
 
-    def call(self, workflow: Callable[[Context], Awaitable[T]], role: UserRole = UserRole.ADMIN) -> T:
+    def call[T](self, workflow: Callable[[Context], Awaitable[T]], role: UserRole = UserRole.ADMIN) -> T:
         self.lines.clear()
         reporter = CallbackReporter(lambda event: self.lines.append(event.message))
         return self.run(lambda context: workflow(Context(context.client, reporter)), role)

@@ -74,7 +74,7 @@ class Builds(Manager):
         state = build_state(*list_objects(self.state), build_account(user))
         try:
             authorize_exec_session(state, f"uid:{user.name}", OpenExec(task_id=self.service.id, act=act))
-        except (PermissionDenied, NotFound):
+        except PermissionDenied, NotFound:
             return False
         return True
 

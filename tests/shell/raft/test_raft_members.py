@@ -6,7 +6,6 @@ import asyncio
 import shutil
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from msgspec.structs import replace
@@ -26,9 +25,6 @@ from swarmbus.kit.state.transaction import Op, create
 from tests.support.components.raft_managers import CLUSTER, RaftManager, RaftManagers, simulate_managers
 from tests.support.fakes.memory_bus import MemoryBus
 from tests.support.waiting import eventually, scaled
-
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
 
 
 def node(name: str) -> Op:
@@ -320,7 +316,9 @@ async def join_three(raft_cluster: RaftManagers) -> tuple[RaftManager, list[Raft
     return leader, [raft_node for raft_node in raft_cluster.all.values() if raft_node is not leader]
 
 
-async def call(raft_node: RaftManager, method: Call[RequestT, ReplyT], request: RequestT) -> ReplyT:
+async def call[RequestT: Value, ReplyT: Value](
+    raft_node: RaftManager, method: Call[RequestT, ReplyT], request: RequestT
+) -> ReplyT:
     connection = await raft_node.dial()
     try:
         return await connection.call(method, request)

@@ -362,7 +362,7 @@ def _get(context: ssl.SSLContext, port: int) -> str:
         wrapped.sendall(b"GET /swarm HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         try:
             return b"".join(iter(lambda: wrapped.recv(65536), b"")).decode()
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return ""
 
 

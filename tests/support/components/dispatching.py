@@ -7,7 +7,6 @@ import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -44,9 +43,6 @@ from tests.support.fakes.clock_and_ids import SeededIds
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.fakes.one_member_store import OneMemberStore
 from tests.support.waiting import eventually
-
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
 
 _replace = msgspec.structs.replace
 
@@ -202,7 +198,7 @@ class Agent:
             return _replace(task.status, state=TaskState.RUNNING, ports=ports)
         return None
 
-    async def call(self, method: Call[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call[RequestT: Value, ReplyT: Value](self, method: Call[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call the dispatcher as this node."""
         return await self.house.connection.call(method, request, meta=self.meta)
 
@@ -246,7 +242,7 @@ class DispatcherHarness:
         await eventually(lambda: agent.assignments or agent.errors)
         return agent
 
-    async def call(self, method: Call[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call[RequestT: Value, ReplyT: Value](self, method: Call[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call the dispatcher as a user."""
         return await self.connection.call(method, request, meta=self.user)
 

@@ -23,7 +23,7 @@ def stop_all(worker_dir: Path, path: Path, grace_s: float = 0.0) -> None:
     if tasks_dir.is_dir():
         try:
             response = _request_stop(_connect(tasks_dir, path), grace_s)
-        except (ConnectionResetError, BrokenPipeError):
+        except ConnectionResetError, BrokenPipeError:
             # The taskd had no tasks and was about to exit. A new one gives the same response.
             response = _request_stop(_connect(tasks_dir, path), grace_s)
         assert "error" not in response, response
@@ -36,7 +36,7 @@ def _connect(tasks_dir: Path, path: Path) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             connection.connect(str(path))
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             connection.close()
             assert SystemClock().monotonic() < end, "no taskd listens, and none can be started"
             _start(tasks_dir, path)

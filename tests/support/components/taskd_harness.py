@@ -169,7 +169,7 @@ def living() -> list[int]:
         if entry.isdigit():
             try:
                 state = Path(f"/proc/{entry}/stat").read_text().rpartition(")")[2].split()[0]
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 continue
             if state not in "ZX":
                 found.append(int(entry))

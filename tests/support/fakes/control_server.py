@@ -9,7 +9,6 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -77,10 +76,6 @@ from tests.support.fakes.control_networks import Networks
 from tests.support.fakes.control_payloads import Payloads
 from tests.support.fakes.control_volumes import Volumes
 
-ObjectT = TypeVar("ObjectT", bound=Object)
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
-ResultT = TypeVar("ResultT")
 AT = 1_700_000_000.0
 
 
@@ -295,7 +290,7 @@ class ControlServer:
 
     # -- handlers
 
-    def register(
+    def register[RequestT: Value, ReplyT: Value](
         self, table: Methods, method: Call[RequestT, ReplyT], handler: Callable[[Context, RequestT], ReplyT]
     ) -> None:
         """Register a handler for a method, with the configured faults."""
@@ -319,7 +314,9 @@ class ControlServer:
 
         table.on_call(method, run)
 
-    def _find(self, kind: str, objects: dict[str, ObjectT], ref: str, names: dict[str, str]) -> ObjectT:
+    def _find[ObjectT: Object](
+        self, kind: str, objects: dict[str, ObjectT], ref: str, names: dict[str, str]
+    ) -> ObjectT:
         if ref in objects:
             return objects[ref]
         if ref in names:
@@ -595,7 +592,7 @@ class ServedSocket:
         await self.server.listen(bus, self.path)
         return bus
 
-    def call(self, act: Callable[[ControlServer], ResultT]) -> ResultT:
+    def call[ResultT](self, act: Callable[[ControlServer], ResultT]) -> ResultT:
         """Change the server's state from the test's own thread."""
 
         async def run() -> ResultT:

@@ -14,7 +14,7 @@ import asyncio
 import contextvars
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -466,8 +466,5 @@ def _one_copy(source: str, target: str, data: bytes) -> int:
     return 1
 
 
-KeyT = TypeVar("KeyT")
-
-
-def _drop(known: dict[KeyT, None], key: KeyT) -> None:
+def _drop[KeyT](known: dict[KeyT, None], key: KeyT) -> None:
     known.pop(key, None)

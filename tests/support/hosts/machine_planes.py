@@ -10,7 +10,6 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from swarmbus.ca.core.issuance import RootCaMaterial
 from tests.support.hosts.overlay_hosts import Machine
@@ -18,7 +17,6 @@ from tests.support.hosts.own_network import in_network
 from tests.support.nodes.data_plane import Plane, identity, plane
 from tests.support.waiting import scaled
 
-ResultT = TypeVar("ResultT")
 TIMEOUT_S = 60.0
 
 
@@ -29,7 +27,7 @@ class MachinePlane:
         self._loop = loop
         self._running = running
 
-    def do(self, work: Callable[[Plane], Awaitable[ResultT]]) -> ResultT:
+    def do[ResultT](self, work: Callable[[Plane], Awaitable[ResultT]]) -> ResultT:
         """Run a coroutine in the host's network namespace."""
 
         async def done() -> ResultT:

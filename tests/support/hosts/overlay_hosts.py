@@ -14,7 +14,7 @@ import subprocess
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from msgspec.structs import replace
 
@@ -42,7 +42,6 @@ from tests.support.hosts.own_network import in_network
 
 PORT = 4245
 PROGRAMS = ("ip", "nft", "nsenter")
-ResultT = TypeVar("ResultT")
 
 
 def missing() -> str:
@@ -201,7 +200,7 @@ class Machine:
         """Remove this host's overlay state."""
         self._do(lambda: remove_node_networking(self.id))
 
-    def _do(self, work: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
+    def _do[ResultT](self, work: Callable[[], Coroutine[Any, Any, ResultT]]) -> ResultT:
         found: list[ResultT] = []
         in_network(self.space, lambda: found.append(asyncio.run(work())))
         return found[0]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import inspect
@@ -16,8 +16,6 @@ from msgspec import inspect
 from swarmbus.kit.messages.method import ANYONE, WORKER, Call, Feed
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.model.value import Value
-
-MessageT = TypeVar("MessageT", bound=Value)
 
 SIZES = (100_000, 1 << 20, 3 << 20)
 """Sizes of large messages: accepted by the store, accepted only once, and too large for anything but a frame."""
@@ -55,7 +53,7 @@ class MessageGenerator:
         self.known: Mapping[str, Sequence[object]] = {}
         self._remaining_bytes = 0
 
-    def generate(self, kind: type[MessageT], *, is_large: bool) -> MessageT:
+    def generate[MessageT: Value](self, kind: type[MessageT], *, is_large: bool) -> MessageT:
         """Return a message. A large message is filled with long strings and data."""
         self._remaining_bytes = self.rng.choice(SIZES) if is_large else 0
         message: MessageT = self._of(inspect.type_info(kind), "")

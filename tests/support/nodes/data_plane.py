@@ -291,7 +291,7 @@ def is_zombie(pid: int) -> bool:
     """Return whether a process has exited but wasn't reaped."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

@@ -189,7 +189,7 @@ def plane_pids(run_dir: Path) -> set[int]:
         if entry.name.isdigit():
             try:
                 line = (entry / "cmdline").read_bytes().split(b"\0")
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 continue
             if b"swarmbus.gateway.plane" in line and str(run_dir / "plane.sock").encode() in line:
                 found.add(int(entry.name))

@@ -72,7 +72,7 @@ class ReleasedSite:
                 connection.request("GET", "/")
                 with connection.getresponse() as response:
                     return response.read().decode() if response.status == 200 else None
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None
 
     @contextmanager

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import Service, Task
@@ -18,8 +17,6 @@ from tests.support.nodes.swarm import Swarm, SwarmNode
 from tests.support.paths import ROOT
 from tests.support.third_party.servers import fetch_text
 from tests.support.waiting import wait_until
-
-ResultT = TypeVar("ResultT")
 
 COMMAND = ("--", "python3", "-c", (ROOT / "examples/scaling/web.py").read_text())
 PAGE_S = 0.2
@@ -80,7 +77,7 @@ class Website:
     def fetch(self, gateway: SwarmNode) -> str | None:
         return fetch_text(f"http://{get_address(gateway)}:{self.port}/")
 
-    def wait_for(self, condition: Callable[[], ResultT], description: str, timeout_s: float = 60.0) -> ResultT:
+    def wait_for[ResultT](self, condition: Callable[[], ResultT], description: str, timeout_s: float = 60.0) -> ResultT:
         """Poll at a low rate, also while there is no leader. A failure includes the output of `swarmctl why`."""
 
         def poll() -> ResultT | None:

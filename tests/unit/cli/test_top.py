@@ -86,7 +86,7 @@ class RecordingActions:
     async def why(self, service: str) -> str:
         return f"{service} waits for nothing"
 
-    async def logs(self, service: str) -> AsyncGenerator[str, None]:
+    async def logs(self, service: str) -> AsyncGenerator[str]:
         yield f"1@alpha | {service} [red]listens"
 
     async def scale(self, service: str, replicas: int) -> None:

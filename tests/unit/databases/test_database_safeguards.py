@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 from unittest.mock import AsyncMock
 
 import pytest
@@ -46,8 +45,6 @@ from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_node
 from tests.support.simulated.simulated_control import client_of
 
-ResultT = TypeVar("ResultT")
-
 
 def define(name: str, port: int, engine: Engine = Engine.VALKEY) -> Database:
     instance = definitions.build_instance(name, engine, 9 if engine is Engine.VALKEY else 18, "0a0a0a0a")
@@ -80,7 +77,7 @@ class Cluster(MemorySwarm):
         self.create_service(specs.build_server_spec(database, references, origin))
         self.settle()
 
-    def run(self, step: Callable[[Context], Awaitable[ResultT]]) -> ResultT:
+    def run[ResultT](self, step: Callable[[Context], Awaitable[ResultT]]) -> ResultT:
         async def connect() -> ResultT:
             async with client_of(self, CallerInfo()) as client:
                 return await step(Context(client, CallbackReporter(None)))

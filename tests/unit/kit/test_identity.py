@@ -174,7 +174,7 @@ def test_mutated_certificates_raise_only_expected_errors(authority: Authority, m
         if bytes(bad) != good:
             try:
                 caller = me.check(bytes(bad), key.public, now=NOW)
-            except (Unauthenticated, PermissionDenied):
+            except Unauthenticated, PermissionDenied:
                 continue
             assert caller.node_id == "w1", f"seed {seed}: only a change that decodes to the same bytes may pass"
 

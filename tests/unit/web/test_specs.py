@@ -396,5 +396,5 @@ JSON = st.recursive(
 def test_arbitrary_json_yields_spec_or_client_error(body: object) -> None:
     try:
         parse_service_spec(body, None)
-    except (InvalidArgument, Unimplemented):
+    except InvalidArgument, Unimplemented:
         return

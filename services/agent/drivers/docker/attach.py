@@ -75,7 +75,7 @@ class DockerAttachStream:
                         return
                     remaining -= len(data)
                     yield _STREAMS.get(header[0], LogStream.STDOUT), data
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return
 
     async def write(self, data: bytes) -> None:

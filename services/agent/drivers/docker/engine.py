@@ -19,7 +19,7 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 from urllib.parse import quote
 
 import docker
@@ -69,8 +69,6 @@ REFRESH_INTERVAL_S = 30.0
 EVENTS = ("start", "die", "oom", "health_status", "destroy", "kill", "exec_die")
 _STREAM_HEADERS = {"Connection": "close"}
 """Otherwise, a stream that is closed just as it finishes leaves a closed socket in the connection pool."""
-
-ResultT = TypeVar("ResultT")
 
 
 class DockerEngineClient:
@@ -272,7 +270,8 @@ class DockerEngineClient:
             await self._call_in_thread_pool(lambda client: client.create_network(**config))
 
     async def inspect_network(self, name: str) -> Mapping[str, Any]:
-        return await self._call_in_thread_pool(lambda client: client.inspect_network(name))
+        network: Mapping[str, Any] = await self._call_in_thread_pool(lambda client: client.inspect_network(name))
+        return network
 
     async def connect(self, network: str, container: str, config: Json) -> None:
         """Connect a container to an additional network, unless it is already connected."""
@@ -614,15 +613,15 @@ class DockerEngineClient:
             for event in self._watched.get(each, ()):
                 event.set()
 
-    async def _fetch(self, kind: type[ResultT], request: Callable[[docker.APIClient], object]) -> ResultT:
+    async def _fetch[ResultT](self, kind: type[ResultT], request: Callable[[docker.APIClient], object]) -> ResultT:
         return msgspec.convert(await self._call_in_thread_pool(request), kind)
 
-    async def _call_in_thread_pool(self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
+    async def _call_in_thread_pool[ResultT](self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
         return await await_completion(
             asyncio.get_running_loop().run_in_executor(self._pool, self._call_and_translate_errors, work)
         )
 
-    def _call_and_translate_errors(self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
+    def _call_and_translate_errors[ResultT](self, work: Callable[[docker.APIClient], ResultT]) -> ResultT:
         """Run a call in a pool thread, and translate the docker package's errors."""
         try:
             with self._borrow_shared_client() as client:

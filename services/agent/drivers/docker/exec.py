@@ -87,7 +87,7 @@ class DockerExecSession(_BaseExecSession):
                 while not state.pid and state.exit_code is None:
                     await asyncio.sleep(START_CHECK_INTERVAL_S)
                     state = await self._engine.inspect_exec(self._exec_id)
-        except (DriverError, NotFound, AlreadyExists, TimeoutError):
+        except DriverError, NotFound, AlreadyExists, TimeoutError:
             return
         if state.running and state.pid and self._is_in_container(state.pid):
             with contextlib.suppress(ProcessLookupError, PermissionError):

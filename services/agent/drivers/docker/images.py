@@ -20,7 +20,7 @@ import re
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 from swarmbus.agent.drivers.api import DriverError, Temporary
@@ -46,8 +46,6 @@ _LOGIN_REJECTED = re.compile(
     re.IGNORECASE,
 )
 """Matches the texts of registries and engines for a bad login. ECR responds to a malformed token with status 400."""
-
-ResultT = TypeVar("ResultT")
 
 
 class ImageStore(Protocol):
@@ -166,7 +164,7 @@ class ImagePuller:
                 fetch.done_at = self._clock.monotonic()
             return fetch.problem
 
-    async def try_logins(
+    async def try_logins[ResultT](
         self,
         image: str,
         logins: Iterable[str],

@@ -107,7 +107,7 @@ class OwnedImages:
         async with self._lock:
             try:
                 names = await self._engine.list_image_names()
-            except (EngineError, NotFound):
+            except EngineError, NotFound:
                 return None
             owned = self._record.images
             foreign = frozenset(names.keys() - owned.keys())

@@ -377,7 +377,7 @@ def parse_engine_timestamp(text: str) -> float:
     """Parse an engine timestamp into seconds since the epoch. Returns 0 for the zero time or an invalid value."""
     try:
         return max(0.0, datetime.fromisoformat(text).timestamp())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
 
 

@@ -36,7 +36,7 @@ class AsyncStreamAdapter:
         self._free_slots.release()
         try:
             self._stream.close()
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             # The stream has already ended, so the docker package has no socket to shut down.
             return
 

@@ -160,7 +160,7 @@ class DockerController:
                     f"the name {self._name} is in use by a container that does not belong to this task"
                 ) from error
             raise api.AlreadyPrepared("the task is already prepared") from None
-        except (api.Temporary, api.Rejected):
+        except api.Temporary, api.Rejected:
             raise
         except (api.DriverError, NotFound) as error:
             if "no such image" in str(error).lower() and not self._has_lost_image:
@@ -569,7 +569,7 @@ class DockerController:
                 with self._engine.subscribe_to_container(self._name) as changed:
                     try:
                         await self._engine.kill(container.id, signal)
-                    except (NotFound, AlreadyExists):
+                    except NotFound, AlreadyExists:
                         return True
                     while True:
                         changed.clear()
@@ -638,7 +638,7 @@ def _has_process(container: InspectedContainer) -> bool:
     """Return whether a container's main process exists and is visible to the agent."""
     try:
         return container.id.encode() in Path(f"/proc/{container.state.pid}/cgroup").read_bytes()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return False
 
 
@@ -649,7 +649,7 @@ def find_container_cgroups(container_id: str, pid: int) -> api.UsageSource | Non
     """
     try:
         cgroups = find_cgroups_of_process(pid, container_id)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return api.UsageSource(cgroups=cgroups) if CgroupUsageFiles.find(cgroups).is_complete else None
 

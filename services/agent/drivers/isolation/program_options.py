@@ -17,6 +17,6 @@ def supports_option(program: str, option: str) -> bool:
     """
     try:
         done = subprocess.run((program, "--help"), capture_output=True, timeout=HELP_TIMEOUT_S, check=True)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return True
     return option.encode() in done.stdout.split()

@@ -96,7 +96,7 @@ class OciRuntime:
             return api.Stats(
                 cpu_s=files.read_cpu_seconds() or 0.0, memory_bytes=files.read_memory_bytes() or 0, pids=pids
             )
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return api.Stats()  # The container was deleted in the meantime.
 
 

@@ -424,7 +424,7 @@ class RegistryRepository:
             found = [[str(each) for each in program[name]] for name in ("app", "python", "runtime") if name in program]
             defaults = msgspec.convert(config.get("task", {}), prepare_type(_TaskDefaults))
             found[0][0]
-        except (IndexError, KeyError, TypeError, ValueError, msgspec.ValidationError):
+        except IndexError, KeyError, TypeError, ValueError, msgspec.ValidationError:
             hint = "deploy an application with `build` in a stack file, or use the docker driver"
             raise Rejected(f"{self.display_name} is a container image, not an application: {hint}") from None
         if not all(each in self.sizes and _DIGEST.fullmatch(each) for part in found for each in part):
@@ -474,7 +474,7 @@ class RegistryRepository:
             file.seek(0)
             try:
                 return json.load(file)
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 return None
 
 
@@ -499,7 +499,7 @@ def _parse_registry_error(response: bytes) -> str:
     """Extract the message from a registry's error response."""
     try:
         return str(json.loads(response)["errors"][0]["message"])
-    except (IndexError, KeyError, TypeError, ValueError):
+    except IndexError, KeyError, TypeError, ValueError:
         return "its disk is full"
 
 

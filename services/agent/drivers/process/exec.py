@@ -98,7 +98,7 @@ async def exec_in_running_task(
                 # its session, and it can't see a session that was created outside the sandbox.
                 enter = (*enter, "setsid", "--ctty")
             owner = open_owning_user_namespace(inside)
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             raise TaskGone("cannot run the command: the task has exited") from None
     switch_user = _build_privilege_drop_args(spec)
     if as_mapped_root:

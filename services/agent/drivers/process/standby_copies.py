@@ -88,7 +88,7 @@ class StandbyCopies:
             remove_tree(str(copy.path))
             copy.path.mkdir(mode=0o700)
             self._apps.copy_app_to_task_directory(copy.path, copy.tree, copy.user)
-        except (OSError, NoSpace):
+        except OSError, NoSpace:
             remove_tree(str(copy.path))  # The disk may be full. The next task then copies the files itself.
             return False
         return self._apps.cached_directory_path(copy.tree).is_dir()

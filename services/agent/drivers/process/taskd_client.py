@@ -237,7 +237,7 @@ class TaskdClient:
         """Connect to a taskd of this build, upgrading an older one. Return False if nothing is listening."""
         try:
             reader, writer = await asyncio.open_unix_connection(self._socket)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return False
         self._writer = writer
         self._reader_task = self._owner.spawn("taskd-line", self._read_responses(reader, writer))

@@ -79,7 +79,7 @@ class RetainedFileStore:
                     # A link in the place of a path leads to the volume that already has it.
                     if name not in {"", ".", ".."} and not os.path.islink(f"/proc/self/fd/{old}/{name}"):
                         size += sum(copy_tree(old, each, new) for each in list_with_journals(name))
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 continue
             except OSError as error:
                 failure = error
@@ -179,7 +179,7 @@ def _merge_path(
     try:
         with open_directory(top, parent) as source:
             status = None if name in {"", ".", ".."} else find_status(source, name)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     if status is None:
         return None

@@ -34,10 +34,7 @@ LENGTH_MAX = 1000
 Longer references are rejected early, because comparing them with every name would be slow.
 """
 
-ObjectT = TypeVar("ObjectT", Node, Service, Task, Secret, Config, Network, Volume, Extension, Resource)
 NamedT = TypeVar("NamedT", Service, Secret, Config, Network, Volume, Extension, Resource)
-VersionedT = TypeVar("VersionedT", Secret, Config)
-KeyT = TypeVar("KeyT", bound=str)
 
 
 def find_service(view: StoreView, ref: str) -> Service:
@@ -49,12 +46,14 @@ def find_service(view: StoreView, ref: str) -> Service:
     return _find_by_id_prefix("service", view.services, ref, lambda service: service.name)
 
 
-def find_by_name(objects: Iterable[NamedT], name: str) -> NamedT | None:
+def find_by_name[NamedT: (Service, Secret, Config, Network, Volume, Extension, Resource)](
+    objects: Iterable[NamedT], name: str
+) -> NamedT | None:
     """Return the object with this name, ignoring case."""
     return next((each for each in objects if each.name.lower() == name.lower()), None)
 
 
-def find_by_id_or_name(
+def find_by_id_or_name[KeyT: str, NamedT: (Service, Secret, Config, Network, Volume, Extension, Resource)](
     object_type: str, objects: Mapping[KeyT, NamedT], ref: str, current: Iterable[NamedT] | None = None
 ) -> NamedT:
     """Return an object by ID, name, or ID prefix. If ``current`` is given, names are looked up only there."""
@@ -63,7 +62,9 @@ def find_by_id_or_name(
     return found if found is not None else _find_by_id_prefix(object_type, objects, ref, lambda each: each.name)
 
 
-def find_version(object_type: str, versions: Mapping[KeyT, VersionedT], ref: str) -> VersionedT:
+def find_version[KeyT: str, VersionedT: (Secret, Config)](
+    object_type: str, versions: Mapping[KeyT, VersionedT], ref: str
+) -> VersionedT:
     """Return a secret or config by ID, name (the current version), or ID prefix."""
     current = (each for each in versions.values() if each.superseded_by is None)
     return find_by_id_or_name(object_type, versions, ref, current)
@@ -144,7 +145,7 @@ def format_full_task_name(view: StoreView, task: Task) -> str:
     return f"{prefix}.{task.slot or task.node_id or 0}.{task.id}"
 
 
-def _find_by_id_prefix(
+def _find_by_id_prefix[KeyT: str, ObjectT: (Node, Service, Task, Secret, Config, Network, Volume, Extension, Resource)](
     object_type: str, objects: Mapping[KeyT, ObjectT], ref: str, name: Callable[[ObjectT], str]
 ) -> ObjectT:
     matches = [obj for key, obj in objects.items() if len(ref) >= PREFIX_MIN and key.startswith(ref)]

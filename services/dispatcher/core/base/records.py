@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import lru_cache
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -14,10 +13,8 @@ from swarmbus.kit.model.objects import Extension, Meta, Object, Resource
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.state.view import StoreView
 
-ValueT = TypeVar("ValueT")
 
-
-class RecordKind(Generic[ValueT]):
+class RecordKind[ValueT]:
     """A kind of resource with one value for each key."""
 
     def __init__(self, name: str, description: str, value_type: type[ValueT]) -> None:

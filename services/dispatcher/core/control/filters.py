@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -24,7 +23,6 @@ from swarmbus.kit.model.objects_part import list_unlisted_kinds
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.view import StoreView
 
-RequestT = TypeVar("RequestT", bound=Value)
 _LISTS = ("names", "service_ids", "node_ids", "kinds")
 
 
@@ -32,7 +30,7 @@ PREFIXES_MAX = 1000
 """The maximum number of prefixes in a request. Each prefix is compared with every object."""
 
 
-def with_indexed_filters(request: RequestT) -> RequestT:
+def with_indexed_filters[RequestT: Value](request: RequestT) -> RequestT:
     """Return the request with its filter values indexed for constant-time lookup. Raises InvalidArgument."""
     if not isinstance(request, ListRequest):
         return request

@@ -91,7 +91,7 @@ def with_network_ids(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     def resolve_network_id(target: NetworkId) -> NetworkId:
         try:
             return find_network(view, target).id
-        except (NotFound, FailedPrecondition):
+        except NotFound, FailedPrecondition:
             return target
 
     networks = tuple(replace(each, target=resolve_network_id(each.target)) for each in spec.task.networks)

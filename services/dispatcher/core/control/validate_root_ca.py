@@ -75,7 +75,7 @@ def _validate_root_key(root: x509.Certificate, key: bytes, current: bytes) -> li
         return [Problem(path=KEY_PATH, reason="is missing, but the cluster needs it to sign certificates", hint=hint)]
     try:
         private = serialization.load_pem_private_key(key, None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return [Problem(path=KEY_PATH, reason="is not a PEM private key without a passphrase")]
     if not isinstance(private, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         return [Problem(path=KEY_PATH, reason="is neither an elliptic curve key nor an RSA key")]

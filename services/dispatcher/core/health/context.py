@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -34,7 +34,6 @@ from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy
 from swarmbus.kit.state.state import StoreState
 
-ResultT = TypeVar("ResultT")
 STARTUP_OVERDUE_S = 600.0
 """A task that hasn't started within this many seconds is reported as an issue."""
 
@@ -72,11 +71,11 @@ class IssueContext:
     outages: dict[ServiceId, Issue | None] = field(default_factory=dict, init=False)
     """Caches the issue of each service that was suspected of causing another service's errors."""
 
-    def get_memory(self, kind: type[ResultT]) -> ResultT:
+    def get_memory[ResultT](self, kind: type[ResultT]) -> ResultT:
         found = self.feature_memory.get(kind)
         return found if isinstance(found, kind) else kind()
 
-    def compute_once(self, compute: Callable[[IssueContext], ResultT]) -> ResultT:
+    def compute_once[ResultT](self, compute: Callable[[IssueContext], ResultT]) -> ResultT:
         """Return the cached result of a function. Features use this instead of a cached property."""
         if compute not in self._computed:
             self._computed[compute] = compute(self)

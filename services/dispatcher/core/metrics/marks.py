@@ -55,7 +55,7 @@ def unpack_marks(packed: bytes) -> list[MetricsMark]:
     """Return packed marks, or none if they can't be decoded."""
     try:
         rows = _decode_rows(zlib.decompress(packed)) if packed else ()
-    except (msgspec.DecodeError, UnicodeDecodeError, zlib.error):
+    except msgspec.DecodeError, UnicodeDecodeError, zlib.error:
         return []
     return [MetricsMark(at=at, kind=kind, text=text) for at, kind, text in rows]
 

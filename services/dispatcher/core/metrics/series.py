@@ -51,7 +51,7 @@ class PointFormat:
         if not packed:
             return totals
         earlier = self.totals_packing.unpack(packed)
-        return list(map(add, earlier, totals)) if totals else earlier
+        return list(map(add, earlier, totals, strict=False)) if totals else earlier
 
 
 SERVICE_FORMAT = PointFormat(5, has_histogram=True)

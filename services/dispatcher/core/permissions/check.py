@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import TypeVar, cast
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -82,7 +82,6 @@ from swarmbus.kit.state.state import StoreState, get_changed_object
 from swarmbus.kit.state.tables import TABLE_OF, decode_object
 from swarmbus.kit.state.transaction import Action, Op, build_update_op, create
 
-RequestT = TypeVar("RequestT")
 _NO_SPEC = ServiceSpec(annotations=Annotations())
 _NETWORK_DRIVERS = (DriverConfig(), DriverConfig(name=BRIDGE), DriverConfig(name=OVERLAY))
 
@@ -102,7 +101,7 @@ class PermissionCheck:
         self._grants = grants
         self._demoted = demoted
 
-    def complete(self, request: RequestT) -> RequestT:
+    def complete[RequestT](self, request: RequestT) -> RequestT:
         """Return a request with the stored values that the user can't read, and so can't send back."""
         if self._user is None or not isinstance(request, CreateServiceRequest | UpdateServiceRequest):
             return request

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.kit.model.extensions import GRANTS_KIND
-from swarmbus.kit.model.objects import Resource, get_stack_name
+from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.grants import Grant
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
@@ -97,4 +97,4 @@ def _list_stack_records(view: StoreView, stack: str) -> list[Resource]:
 
 def _get_stack(view: StoreView, record: Resource) -> str:
     grants = list_dropped_grants(view, DROPPED_GRANTS.get_key(record))
-    return get_stack_name(grants[0]) if grants else ""
+    return grants[0].spec.annotations.labels.get(STACK_LABEL, "") if grants else ""

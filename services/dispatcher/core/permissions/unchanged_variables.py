@@ -28,7 +28,7 @@ def _read_admin_values(record: Config) -> AbstractSet[tuple[str, str]]:
         return set()
     try:
         entries = msgspec.json.decode(record.spec.data, type=RecordEntries)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return set()
     untrusted = entries.limit_trust(record.spec.annotations, record.number).by_operators
     return {each for each in entries.values.items() if each[0] not in untrusted}

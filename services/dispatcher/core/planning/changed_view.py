@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, Sequence, ValuesView
-from typing import Generic, TypeVar, cast
+from typing import TypeVar, cast
 
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey
 from swarmbus.dispatcher.core.planning.slot_index import ServiceSlotsView, TaskSlotIndex
@@ -17,7 +17,6 @@ from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TYPES, Table
 from swarmbus.kit.state.transaction import Action
 
-KeyT = TypeVar("KeyT", bound=str)
 ItemT = TypeVar("ItemT")
 
 
@@ -37,7 +36,7 @@ class CachedTableValues(ValuesView[ItemT]):
         return item in self._items
 
 
-class TableWithPendingChanges(Mapping[KeyT, ItemT], Generic[KeyT, ItemT]):
+class TableWithPendingChanges[KeyT: str, ItemT](Mapping[KeyT, ItemT]):
     """A mapping that overlays changes on a base mapping. A change to None hides the base entry."""
 
     __slots__ = ("at_hand", "below", "changes")

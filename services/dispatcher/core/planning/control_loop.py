@@ -10,7 +10,7 @@ that index from the view in ``load`` and ``on_store_event``. A loop can therefor
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -22,9 +22,6 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
-
-KeyT = TypeVar("KeyT")
-MemberT = TypeVar("MemberT")
 
 SlotKey = int | NodeId
 """Identifies a slot: its number or, for a global service, the ID of its node."""
@@ -43,7 +40,7 @@ def can_node_keep_tasks(node: Node | None) -> bool:
     return is_node_up(node) and node.spec.availability is not Availability.DRAIN
 
 
-def remove_from_index(index: dict[KeyT, dict[MemberT, None]], key: KeyT, member: MemberT) -> None:
+def remove_from_index[KeyT, MemberT](index: dict[KeyT, dict[MemberT, None]], key: KeyT, member: MemberT) -> None:
     """Remove a member from one of an index's ordered sets, and remove the set if it is then empty."""
     members = index.get(key, {})
     members.pop(member, None)

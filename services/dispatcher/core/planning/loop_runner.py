@@ -23,7 +23,7 @@ import heapq
 from collections import deque
 from collections.abc import Generator, Iterable, Sequence
 from itertools import islice
-from typing import TypeVar, cast
+from typing import cast
 
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
@@ -65,7 +65,6 @@ Planning also pauses until the local state includes every transaction that the s
 then waits only for those transactions, and not for further passes.
 """
 
-LoopT = TypeVar("LoopT")
 Tag = tuple[int, Key]
 """Identifies the origin of a write: the index of the loop that planned it, and the key that the loop was processing."""
 
@@ -116,7 +115,7 @@ class ControlLoopRunner:
                 self._due[index].add_in_front(keys[-BATCH_SIZE:])
                 del keys[-BATCH_SIZE:]
 
-    def loop(self, kind: type[LoopT]) -> LoopT:
+    def loop[LoopT](self, kind: type[LoopT]) -> LoopT:
         return next(loop for loop in self._loops if isinstance(loop, kind))
 
     # -- inputs

@@ -17,13 +17,12 @@ BATCH_SIZE = 500
 """The number of items to process between yields, for items that take one or two microseconds each."""
 
 ResultT = TypeVar("ResultT")
-ItemT = TypeVar("ItemT")
 
 Slices = Generator[None, None, ResultT]
 """A generator that does long-running work, yields wherever it can pause, and returns the result."""
 
 
-def run_to_completion(work: Slices[ResultT]) -> ResultT:
+def run_to_completion[ResultT](work: Slices[ResultT]) -> ResultT:
     """Run time-sliced work to completion without pausing."""
     while True:
         try:
@@ -33,7 +32,7 @@ def run_to_completion(work: Slices[ResultT]) -> ResultT:
             return result
 
 
-def iter_batches(items: Iterable[ItemT]) -> Iterator[list[ItemT]]:
+def iter_batches[ItemT](items: Iterable[ItemT]) -> Iterator[list[ItemT]]:
     """Yield items in batches, for work that pauses before each batch."""
     rest = iter(items)
     while batch := list(islice(rest, BATCH_SIZE)):

@@ -17,7 +17,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.routing.canary_traffic import find_canary_tasks, has_gateway_port
@@ -61,7 +61,6 @@ KEY_BYTES = 32
 _CONTAINER_NAME = re.compile("[0-9a-f]{12}")
 """The container ID prefix that serves as its hostname unless the service sets one."""
 
-KeyT = TypeVar("KeyT")
 Row = OverlayNetwork | OverlayNode | OverlayTask | OverlayService
 
 
@@ -477,7 +476,7 @@ def _get_node_fields(node: object) -> object:
     return status.addr, status.state, status.archived, get_site(node), is_relay(node), supports_sites(node)
 
 
-def _pop_stale_keys(stale: dict[KeyT, None]) -> tuple[KeyT, ...]:
+def _pop_stale_keys[KeyT](stale: dict[KeyT, None]) -> tuple[KeyT, ...]:
     """Return and clear the stale keys."""
     taken = tuple(stale)
     stale.clear()

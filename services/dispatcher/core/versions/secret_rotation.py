@@ -15,7 +15,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Generic, TypeVar, cast
+from typing import TypeVar, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -48,7 +48,7 @@ from swarmbus.kit.state.view import StoreView
 PayloadT = TypeVar("PayloadT", Secret, Config)
 
 
-class SecretOrConfigKind(Struct, Generic[PayloadT], frozen=True):
+class SecretOrConfigKind[PayloadT: (Secret, Config)](Struct, frozen=True):
     """The operations that differ between secrets and configs."""
 
     noun: str
@@ -186,7 +186,7 @@ def rotation_rollback_writes(view: StoreView, failed: Service, now: float) -> tu
     return tuple(_revert_version(view, CONFIGS, failed, now))
 
 
-def _find_rotation(
+def _find_rotation[PayloadT: (Secret, Config)](
     view: StoreView, kind: SecretOrConfigKind[PayloadT], failed: Service
 ) -> tuple[PayloadT, PayloadT] | None:
     """Return the new and previous versions, if the service's spec came from a rotation to the current version."""
@@ -206,7 +206,7 @@ def _find_rotation(
     return None
 
 
-def _revert_version(
+def _revert_version[PayloadT: (Secret, Config)](
     view: StoreView, kind: SecretOrConfigKind[PayloadT], failed: Service, now: float
 ) -> Iterator[Object]:
     """Yield the writes that make the old version current again and move all users off the new one."""

@@ -74,6 +74,6 @@ async def extract_apps(
 async def _is_service(context: Context, ref: str) -> bool:
     try:
         service = await context.client.services.get(ref)
-    except (NotFound, FailedPrecondition):
+    except NotFound, FailedPrecondition:
         return False
     return ref.lower() in {service.id, service.name.lower()}

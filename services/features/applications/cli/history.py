@@ -23,7 +23,7 @@ async def _select_app(context: Context, flags: argparse.Namespace) -> Run | None
         return None
     try:
         await context.client.history(flags.ref, limit=1)
-    except (NotFound, PermissionDenied, FailedPrecondition):
+    except NotFound, PermissionDenied, FailedPrecondition:
         return partial(_list_releases, flags.ref)
     context.output.print_to_stderr(f"for the application with this name, run `swarmctl history --app {flags.ref}`")
     return None

@@ -48,7 +48,7 @@ async def _follow_apps(apps: Collection[str], context: Context, flags: argparse.
                 break
             try:
                 current = await list_processes_by_app(context)
-            except (Unavailable, DeadlineExceeded):  # The streams report an outage that lasts.
+            except Unavailable, DeadlineExceeded:  # The streams report an outage that lasts.
                 continue
             for service in (each for app in apps for each in current.get(app, ()) if each.id not in known):
                 known.add(service.id)

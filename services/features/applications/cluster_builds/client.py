@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -32,7 +32,6 @@ from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.syntax.value_parsing import format_transfer_size
 from swarmbus.operations.context import Context
 
-_Reply = TypeVar("_Reply", BuildResult, ProbeOutput)
 _ERRORS: Final[dict[int, type[SwarmError]]] = {each.code: each for each in (InvalidArgument, Unavailable)}
 """The errors that builders raise besides FailedPrecondition. A build can't cause any other one in the client."""
 
@@ -48,7 +47,7 @@ class RunningJob:
         with suppress(SwarmError):  # The output has the reason.
             await self.build.session.write(data)
 
-    async def read(self, kind: type[_Reply]) -> _Reply:
+    async def read[Reply: (BuildResult, ProbeOutput)](self, kind: type[Reply]) -> Reply:
         """Report the log until the program replies. Raises the build's error."""
         while isinstance(event := await self._read_event(), LogLine):
             self._report(f"    {event.text}" if event.is_output else self._name_node(event.text))
@@ -79,7 +78,7 @@ class RunningJob:
         del self._pending[: end + 1]
         try:
             event: BuildEvent = msgspec.json.decode(line, type=BuildEvent)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return None
         return event
 

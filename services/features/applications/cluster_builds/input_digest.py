@@ -63,6 +63,6 @@ def _hash_dockerfile_inputs(options: DockerfileOptions) -> str:
         paths = scan_context(options.context, options.path, options.secret_files).files
         names = [each for each in paths if (options.context / each).is_symlink() or (options.context / each).is_file()]
         files, dockerfile = hash_files(options.context, names), options.path.read_bytes().hex()
-    except (OSError, InvalidArgument):  # The build reports the error.
+    except OSError, InvalidArgument:  # The build reports the error.
         return ""
     return compute_cache_key(paths, files, dockerfile, options.target, options.args, options.labels)

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
 
-_Result = TypeVar("_Result")
 
-
-async def run_where_possible(
+async def run_where_possible[Result](
     options: DeployOptions,
-    locally: Callable[[], Awaitable[_Result]],
-    on_cluster: Callable[[], Awaitable[_Result]],
+    locally: Callable[[], Awaitable[Result]],
+    on_cluster: Callable[[], Awaitable[Result]],
     report: Callable[[str], None],
     obstacle: str = "",
-) -> _Result:
+) -> Result:
     """Run one of two equivalent steps, and then the other if its host is unsuitable and the options allow that.
 
     ``obstacle`` is a reason to expect that ``locally`` raises UnsuitableHost.

@@ -373,5 +373,5 @@ def _find_angular_output(directory: Path) -> str:
         if isinstance(output, dict):
             return posixpath.normpath(f"{output['base']}/{output.get('browser', 'browser')}")
         return f"{output}/browser" if build["builder"].endswith(":application") else str(output)
-    except (AttributeError, KeyError, StopIteration, TypeError, ValueError):
+    except AttributeError, KeyError, StopIteration, TypeError, ValueError:
         return ""

@@ -75,7 +75,7 @@ def read_optional_text(path: Path, limit: int = FILE_BYTES_MAX) -> str:
     """Return a file's text, or an empty string if the file is missing or unreadable."""
     try:
         return read_text(path, limit) if path.is_file() else ""
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

@@ -213,7 +213,7 @@ async def _export(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_to_stderr(f"exported {flags.name} to {flags.output} ({format_size(size_bytes)})")
 
 
-async def _write_file(chunks: AsyncGenerator[bytes, None], path: Path) -> int:
+async def _write_file(chunks: AsyncGenerator[bytes], path: Path) -> int:
     """Write a private file, which gets its name only when it is complete."""
     path = Path(await asyncio.to_thread(os.path.realpath, path))
     if path.exists() and not path.is_file():  # A rename would replace a device or a pipe.
@@ -231,7 +231,7 @@ async def _write_file(chunks: AsyncGenerator[bytes, None], path: Path) -> int:
     return size_bytes
 
 
-async def _write_chunks(chunks: AsyncGenerator[bytes, None], file: IO[bytes]) -> int:
+async def _write_chunks(chunks: AsyncGenerator[bytes], file: IO[bytes]) -> int:
     size_bytes = 0
     async for chunk in chunks:
         await asyncio.to_thread(file.write, chunk)
@@ -302,7 +302,7 @@ async def _import(context: Context, flags: argparse.Namespace) -> None:
     )
 
 
-def _open_input(flags: argparse.Namespace) -> AsyncGenerator[bytes, None]:
+def _open_input(flags: argparse.Namespace) -> AsyncGenerator[bytes]:
     if flags.source_user is not None or flags.source_database is not None:
         raise UsageError("--source-user and --source-database require --from-service")
     if flags.from_file in {None, STREAM}:
@@ -317,7 +317,7 @@ def _open_input(flags: argparse.Namespace) -> AsyncGenerator[bytes, None]:
     return _read_file(Path(flags.from_file), None)
 
 
-async def _read_file(path: Path, descriptor: int | None) -> AsyncGenerator[bytes, None]:
+async def _read_file(path: Path, descriptor: int | None) -> AsyncGenerator[bytes]:
     try:
         with open(path if descriptor is None else os.dup(descriptor), "rb", buffering=0) as file:  # noqa: ASYNC230 - reads use a thread
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):

@@ -76,7 +76,7 @@ def decode_progress(data: bytes) -> ArchiveProgress | None:
     """Return None for a malformed file. An operator's task can have written anything."""
     try:
         progress = msgspec.json.decode(data, type=ArchiveProgress)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         return None
     has_valid_periods = all(0 < each.start <= each.end < TIME_MAX for each in progress.periods)
     return progress if has_valid_periods and 0 <= progress.as_of < TIME_MAX else None

@@ -114,7 +114,7 @@ def parse_copy_tags(tags: Iterable[str]) -> CopyTags | None:
     try:
         parsed = msgspec.convert(dict(pairs), CopyTags, strict=False)
         terms, periods = parsed.list_terms(), parsed.list_periods()
-    except (msgspec.ValidationError, ValueError):
+    except msgspec.ValidationError, ValueError:
         return None
     is_valid = (
         len(dict(pairs)) == len(pairs)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -14,14 +14,13 @@ from swarmbus.kit.model.workloads.task_reports import StatusReport
 
 TIME_MAX: Final = 2.0**35
 _POSITION: Final = re.compile(rb"[0-9A-Fa-f]{1,8}/[0-9A-Fa-f]{1,8}")
-_T = TypeVar("_T")
 
 
-def decode_output(output: bytes | str, kind: type[_T], service: str) -> _T:
+def decode_output[T](output: bytes | str, kind: type[T], service: str) -> T:
     """Return the JSON that a task of ``service`` has printed. Like the other functions, raises FailedPrecondition."""
     try:
         return msgspec.json.decode(output, type=kind)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise _build_error(service) from None
 
 

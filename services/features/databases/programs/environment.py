@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-
-_T = TypeVar("_T")
 
 
 def get_variable(name: str) -> str:
@@ -19,7 +16,7 @@ def get_variable(name: str) -> str:
     return value
 
 
-def decode_variable(name: str, kind: type[_T]) -> _T:
+def decode_variable[T](name: str, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(get_variable(name), type=kind)
     except msgspec.DecodeError as error:

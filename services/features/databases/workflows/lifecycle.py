@@ -648,7 +648,7 @@ async def wait_for_archiver(context: Context, database: Database, *, timeout_s: 
             task = await find_archiver_task(context, database)
             while (await context.client.exec.run(task.id, ("cat", STATUS_FILE)))[0] != 0:  # noqa: ASYNC110 - no event
                 await asyncio.sleep(2 * POLL_S)
-    except (TimeoutError, PermissionDenied):
+    except TimeoutError, PermissionDenied:
         return  # It keeps running, or this user can't check it.
     except SwarmError:
         await wait_for_service(context, name, timeout_s=timeout_s, stable_s=STEADY_S)

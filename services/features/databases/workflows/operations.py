@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import Database, Engine, Origin
@@ -34,10 +34,7 @@ class Prepared(Value, frozen=True, kw_only=True):
     images: Images = {}
 
 
-PreparedT = TypeVar("PreparedT", bound=Prepared)
-
-
-def with_images(
+def with_images[PreparedT: Prepared, CheckpointT, ResultT](
     work: Callable[[Context, PreparedT, Journal[CheckpointT]], Awaitable[ResultT]],
 ) -> Callable[[Context, PreparedT, Journal[CheckpointT]], Awaitable[ResultT]]:
     """Make an operation use the runtimes that its command has uploaded."""

@@ -301,5 +301,5 @@ class _Recovery:
             async with asyncio.timeout(FIRST_BACKUP_WAIT_S):
                 await lifecycle.wait_for_archiver(self.context, self.database)
                 await resolve_fork(self.context, self.database, name)
-        except (FailedPrecondition, TimeoutError):
+        except FailedPrecondition, TimeoutError:
             self.warnings.append(f"the stopped database {name} has no new backup: run `swarmctl db start {name}`")

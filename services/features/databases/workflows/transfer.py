@@ -58,7 +58,7 @@ exec pg_dump --no-password --format=custom
 """
 
 
-async def export_database(context: Context, name: str, dump_format: DumpFormat | None) -> AsyncGenerator[bytes, None]:
+async def export_database(context: Context, name: str, dump_format: DumpFormat | None) -> AsyncGenerator[bytes]:
     """Yield a dump. It is complete only if the generator finishes without raising a SwarmError."""
     database = await lifecycle.get_database(context, name)
     if dump_format is not None and database.engine is not Engine.POSTGRES:
@@ -71,7 +71,7 @@ async def export_database(context: Context, name: str, dump_format: DumpFormat |
             yield chunk
 
 
-async def dump_service(context: Context, ref: str, *, user: str, database: str) -> AsyncGenerator[bytes, None]:
+async def dump_service(context: Context, ref: str, *, user: str, database: str) -> AsyncGenerator[bytes]:
     """Yield a dump of a PostgreSQL service, from the pg_dump in its own task. Raises a SwarmError if it is incomplete."""
     service = await context.client.services.get(ref)
     tasks = await context.client.services.tasks(service.id)
@@ -108,7 +108,7 @@ async def dump_service(context: Context, ref: str, *, user: str, database: str) 
 async def import_database(
     context: Context,
     name: str,
-    source: AsyncGenerator[bytes, None],
+    source: AsyncGenerator[bytes],
     *,
     locale: str = "",
     options: ImportOptions | None = None,
@@ -159,7 +159,7 @@ async def _run_importer(
     database: Database,
     task_id: TaskId,
     first: bytes,
-    rest: AsyncGenerator[bytes, None],
+    rest: AsyncGenerator[bytes],
     arguments: Sequence[str],
 ) -> ImportResult:
     act = RunCommand(argv=(*PROGRAM, Program.IMPORT.value, *arguments), input=True)
@@ -177,10 +177,10 @@ async def _run_importer(
     return decode_output(output, ImportResult, database.name)
 
 
-async def _feed(session: ExecSession, first: bytes, rest: AsyncGenerator[bytes, None]) -> SwarmError | OSError | None:
+async def _feed(session: ExecSession, first: bytes, rest: AsyncGenerator[bytes]) -> SwarmError | OSError | None:
     """Send a dump, and return the error if it can't be read. If the importer exits, its output has the reason."""
 
-    async def read_dump() -> AsyncGenerator[bytes, None]:
+    async def read_dump() -> AsyncGenerator[bytes]:
         yield first
         async for chunk in rest:
             yield chunk
@@ -213,7 +213,7 @@ async def _read_importer(context: Context, session: ExecSession) -> tuple[bytes,
 
 async def _stream_output(
     context: Context, task_id: TaskId, command: Sequence[str], action: str
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     errors = b""
     async with context.client.exec.open(task_id, RunCommand(argv=tuple(command))) as session:
         async for chunk in session.output():

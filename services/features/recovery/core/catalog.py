@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -74,15 +74,12 @@ class SavedCluster(Value, frozen=True, kw_only=True):
         return self.states[-1].at if self.states else self.started_at
 
 
-RecordT = TypeVar("RecordT", bound=SignedRecord)
-
-
 def sign_record(record: SignedRecord, master_key: str) -> bytes:
     content = msgspec.json.encode(record)
     return _compute_signature(content, master_key) + content
 
 
-def verify_record(kind: type[RecordT], signed: bytes, master_key: str) -> RecordT | None:
+def verify_record[RecordT: SignedRecord](kind: type[RecordT], signed: bytes, master_key: str) -> RecordT | None:
     """Return a signed record, or None if it is forged or of another kind."""
     signature, content = signed[:_SIGNATURE_BYTES], signed[_SIGNATURE_BYTES:]
     if not hmac.compare_digest(signature, _compute_signature(content, master_key)):

@@ -11,7 +11,6 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -107,7 +106,6 @@ from swarmbus.kit.model.workloads.writers import (
 from swarmbus.kit.state.ports import PortIndex
 from swarmbus.kit.state.tables import get_unique_name
 
-_ObjectT = TypeVar("_ObjectT", bound=Object)
 _Group = tuple[Object, ...]
 Batches = tuple[tuple[StoredObject, ...], ...]
 """The argument of ``client.backups.recover``."""
@@ -499,7 +497,7 @@ class _Planner:
                         waiting.append(service)
 
 
-def _select(objects: Iterable[Object], kind: type[_ObjectT]) -> list[_ObjectT]:
+def _select[ObjectT: Object](objects: Iterable[Object], kind: type[ObjectT]) -> list[ObjectT]:
     return [each for each in objects if isinstance(each, kind)]
 
 

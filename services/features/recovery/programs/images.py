@@ -224,7 +224,7 @@ def _parse_manifest(image: str, content: bytes) -> tuple[_Blob, ...]:
     own = _Blob(digest=split_image(image)[2], size=len(content))
     try:
         manifest = msgspec.json.decode(b"".join(_verify_chunks([content], own)), type=_Manifest)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeError, RecursionError:
         raise DataLoss(f"{own.digest} is not an image manifest") from None
     stack = find_image_stack(image)
     return tuple(_Blob(digest=x.digest, size=x.size, stack=stack) for x in (manifest.config, *manifest.layers, own))

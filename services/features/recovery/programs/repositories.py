@@ -10,7 +10,7 @@ import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -30,7 +30,6 @@ _TAG_PREFIX: Final = "swarmbus-value-"
 _TAG_LENGTH: Final = 60_000
 """Linux limits an argument to 128 KiB."""
 _VALUE_BYTES_MAX: Final = 16 << 20
-ValueT = TypeVar("ValueT", bound=Value)
 
 
 def list_snapshots(repository: ResticRepository) -> Listing:
@@ -86,10 +85,10 @@ def _format_tags(value: Value) -> Iterator[str]:
         yield f"--tag={_TAG_PREFIX}{start:08}={text[start : start + _TAG_LENGTH]}"
 
 
-def read_value(snapshot: Snapshot, kind: type[ValueT]) -> ValueT | None:
+def read_value[ValueT: Value](snapshot: Snapshot, kind: type[ValueT]) -> ValueT | None:
     """Return a snapshot's value, or None if it has no valid one."""
     text = "".join(each.partition("=")[2] for each in sorted(snapshot.tags or ()) if each.startswith(_TAG_PREFIX))
     try:
         return msgspec.msgpack.decode(zlib.decompressobj().decompress(b64decode(text), _VALUE_BYTES_MAX), type=kind)
-    except (ValueError, zlib.error, msgspec.DecodeError):
+    except ValueError, zlib.error, msgspec.DecodeError:
         return None

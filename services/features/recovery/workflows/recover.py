@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -77,8 +77,6 @@ from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.stored.kinds import Journal, OperationKind
-
-ResultT = TypeVar("ResultT")
 
 TIMEOUT_S: Final = 30 * 86400.0
 CONCURRENT_ITEMS_MAX: Final = 4
@@ -397,7 +395,7 @@ def _find_last_successor(cluster: SavedCluster, clusters: Sequence[SavedCluster]
     return max(successors, key=lambda each: each.written_at, default=cluster)
 
 
-async def _finish_all(steps: Iterable[Awaitable[ResultT]]) -> list[ResultT]:
+async def _finish_all[ResultT](steps: Iterable[Awaitable[ResultT]]) -> list[ResultT]:
     """Run steps concurrently. The first error is raised only after all have finished, so none outlives its attempt."""
     results = []
     for outcome in await asyncio.gather(*steps, return_exceptions=True):

@@ -260,7 +260,7 @@ async def _connect(
 async def _fetch(host: str, address: PublishedAddress, path: str) -> bytes:
     reader, writer = await _connect(host, address)
 
-    async def read_chunks() -> AsyncGenerator[bytes, None]:
+    async def read_chunks() -> AsyncGenerator[bytes]:
         while chunk := await reader.read(http_requests.HEAD_BYTES_MAX):
             yield chunk
 

@@ -212,7 +212,7 @@ def _decrypt_state(content: bytes, cluster_id: str, at: float, key: str) -> tupl
     try:
         file = msgspec.msgpack.decode(content, type=_StateFile)
         parts = decrypt_backup(file.backup, key)
-    except (msgspec.DecodeError, FailedPrecondition):
+    except msgspec.DecodeError, FailedPrecondition:
         raise DataLoss("it was modified or truncated") from None
     details = verify_record(StateDetails, file.details, key)
     # An old state under a new stamp would reinstate revoked users.

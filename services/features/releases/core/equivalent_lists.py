@@ -7,7 +7,7 @@ unchanged.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -20,7 +20,6 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 
 IMAGE_LABEL = "com.docker.stack.image"
-ItemT = TypeVar("ItemT")
 
 
 def keep_equivalent_lists(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
@@ -44,7 +43,7 @@ def keep_equivalent_lists(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
     )
 
 
-def _keep_old_if_equivalent(
+def _keep_old_if_equivalent[ItemT](
     old: tuple[ItemT, ...], wanted: tuple[ItemT, ...], normalize: Callable[[ItemT], Any]
 ) -> tuple[ItemT, ...]:
     before = [meaning for meaning in map(normalize, old) if meaning is not None]
@@ -59,7 +58,7 @@ def _get_effective_env(env: tuple[str, ...]) -> dict[str, str]:
     return dict(line.split("=", 1) for line in env if "=" in line)
 
 
-def _return_unchanged(item: ItemT) -> ItemT:
+def _return_unchanged[ItemT](item: ItemT) -> ItemT:
     return item
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -23,7 +23,6 @@ VERIFY_LABEL_PREFIX: Final = "swarmbus.verify."
 NO_CHECK: Final = "none"
 _PATH_CHARACTERS_MAX: Final = 1024
 _DURATION_S_MAX: Final = 86400.0
-ValueT = TypeVar("ValueT")
 DEFAULT_PATH: Final = "default"
 
 
@@ -41,7 +40,7 @@ class VerifySettings(Value, frozen=True, kw_only=True):
 def get_verify_settings(spec: ServiceSpec) -> VerifySettings:
     """Return the settings in a service's labels, ignoring malformed values."""
 
-    def read_label(key: str, parse: Callable[[str, str], ValueT]) -> ValueT | None:
+    def read_label[ValueT](key: str, parse: Callable[[str, str], ValueT]) -> ValueT | None:
         text = spec.annotations.labels.get(VERIFY_LABEL_PREFIX + key)
         try:
             return None if text is None else parse(text, key)

@@ -299,7 +299,7 @@ def _find_missing_store_outage(view: StoreView, backup: Backup, ref: str) -> Out
     location = backup.destination[0]
     try:
         find_node(view, location.partition(":")[0])
-    except (NotFound, FailedPrecondition):
+    except NotFound, FailedPrecondition:
         remedy = suggest(
             "choose a new destination with ", swarmctl("volume backup", ref, "--to", Placeholder("DESTINATION"))
         )

@@ -101,7 +101,7 @@ class _ResticRequestHandler(RangeRequestHandler):
             return
         try:
             {"POST": self._handle_post, "DELETE": self._handle_delete}.get(self.command, self._handle_get)(*request)
-        except (ConnectionError, TimeoutError):
+        except ConnectionError, TimeoutError:
             raise
         except OSError as error:
             # Report an absolute path. Paths here are relative to the working directory, which is the backup directory.
@@ -209,7 +209,7 @@ class _ResticRequestHandler(RangeRequestHandler):
     def _send_file(self, path: Path) -> None:
         try:
             file = path.open("rb")
-        except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
+        except FileNotFoundError, IsADirectoryError, NotADirectoryError:
             self.reply(HTTPStatus.NOT_FOUND)
             return
         with file:

@@ -224,7 +224,7 @@ async def watch_restore(
             if not has_reported and (has_reported := context.clock.monotonic() > overdue_at):
                 context.output.print_to_stderr(f"{key.name} is restored, and is pinned as soon as its nodes respond")
             await asyncio.sleep(CHECK_INTERVAL_S)
-    except (NotFound, FailedPrecondition):
+    except NotFound, FailedPrecondition:
         if any(each.id == job.id for each in await client.services.list()):
             raise
         raise await _explain_removed_job(context, key, replaced) from None

@@ -49,7 +49,7 @@ class FileContentReader:
         self._path, self._size, self._is_sparse = inode.path, inode.status.st_size, inode.is_sparse
         self._hash = hashlib.sha256()
 
-    def read_chunks(self) -> Generator[tuple[protocol.Chunk, bytes], None, None]:
+    def read_chunks(self) -> Generator[tuple[protocol.Chunk, bytes]]:
         """Yield each chunk with its bytes, skipping sparse holes.
 
         A file that shrinks during the read is padded with zeros.

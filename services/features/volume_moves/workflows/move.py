@@ -211,7 +211,7 @@ async def _with_location_notes(context: Context, key: VolumeKey, service_names: 
     try:
         pinned = next(each.volume for each in await list_volume_copies(context, key) if each.volume.kept)
         node = await context.client.nodes.get(pinned.node_id)
-    except (SwarmError, StopIteration):
+    except SwarmError, StopIteration:
         with_services = f", together with {service_names}" if service_names else ""
         explained.add_note(
             f"the cluster resolves this automatically: {key.name} is intact on one of the two nodes{with_services}. "

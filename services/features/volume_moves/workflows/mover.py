@@ -15,7 +15,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -55,10 +55,9 @@ REPORT_INTERVAL_S: Final = 30.0
 """The interval between progress messages when there is nothing else to report."""
 MANAGER_TIMEOUT_S: Final = 300.0
 """How long to keep polling a move while no manager responds."""
-T = TypeVar("T")
 
 
-async def _await_despite_cancel(request: Awaitable[T]) -> T:
+async def _await_despite_cancel[T](request: Awaitable[T]) -> T:
     """Wait for a request to finish even if the caller is canceled.
 
     Otherwise, the request could create an object that the cleanup doesn't know about.

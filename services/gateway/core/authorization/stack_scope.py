@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from itertools import product
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -47,8 +47,6 @@ from swarmbus.kit.model.syntax.wildcards import NameSet
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES, HOST_FIREWALL
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
-OwnedT = TypeVar("OwnedT", Service, Secret, Config, Network, Volume)
-ValueT = TypeVar("ValueT")
 _MASK = "(outside your stacks)"
 
 
@@ -77,7 +75,9 @@ class StackScope(StackOwnership):
         pairs = product(get_allowed_stack_patterns(obj.spec.annotations.labels), self.user.stacks)
         return any(matches_any_stack(one, (mine,)) or matches_any_stack(mine, (one,)) for one, mine in pairs)
 
-    def find(self, noun: str, objects: Iterable[OwnedT], ref: str) -> OwnedT:
+    def find[OwnedT: (Service, Secret, Config, Network, Volume)](
+        self, noun: str, objects: Iterable[OwnedT], ref: str
+    ) -> OwnedT:
         """Find a visible object by ID, name, or ID prefix. Raises NotFound.
 
         Hidden objects are ignored, so they can't make a name or prefix ambiguous.
@@ -93,7 +93,9 @@ class StackScope(StackOwnership):
             raise self.not_found_error(noun, ref)
         return found[0]
 
-    def find_owned_object(self, noun: str, objects: Iterable[OwnedT], ref: str) -> OwnedT:
+    def find_owned_object[OwnedT: (Service, Secret, Config, Network, Volume)](
+        self, noun: str, objects: Iterable[OwnedT], ref: str
+    ) -> OwnedT:
         """Like ``find``, but only for objects that the user may change, which excludes those shared by other stacks."""
         found = self.find(noun, objects, ref)
         if not self.owns(found):
@@ -102,7 +104,7 @@ class StackScope(StackOwnership):
 
     # -- filtering replies
 
-    def filter_reply(self, value: ValueT) -> ValueT:
+    def filter_reply[ValueT](self, value: ValueT) -> ValueT:
         """Remove hidden objects from a reply. Raises NotFound if a required object is hidden."""
         filtered: dict[str, object] = {}
         for field in msgspec.structs.fields(type(value)):  # type: ignore[arg-type]

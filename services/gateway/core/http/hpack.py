@@ -181,7 +181,7 @@ class HpackDecoder:
                     lines.append(line)
                     if len(lines) > LITERAL_FIELDS_MAX:
                         raise HpackError("too many fields")
-        except (IndexError, KeyError):
+        except IndexError, KeyError:
             raise HpackError("block is truncated, or has an invalid index or Huffman code") from None
         is_too_large = sum(map(len, lines)) + _FIELD_OVERHEAD * len(lines) > self._head_bytes_max
         return None if is_too_large else b"".join(lines)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 ANY = "*"
 _ESCAPE = re.compile(r"%([0-9A-Fa-f]{2})")
@@ -25,7 +25,7 @@ PathEntries = list[tuple[str, OwnerT]]
 """Pairs of a path prefix and the service that handles it (its owner), with the longest prefix first."""
 
 
-class VirtualHosts(Generic[OwnerT]):
+class VirtualHosts[OwnerT]:
     def __init__(self) -> None:
         self._names: dict[str, list[PathEntries[OwnerT]]] = {}
 
@@ -113,7 +113,7 @@ def _remove_dot_segments(path: str) -> str:
     return "/" + "/".join(segments) + "/" * has_trailing_slash
 
 
-def _match_path_prefix(entries: PathEntries[OwnerT], path: str) -> tuple[str, OwnerT] | None:
+def _match_path_prefix[OwnerT](entries: PathEntries[OwnerT], path: str) -> tuple[str, OwnerT] | None:
     for entry in entries:
         prefix = entry[0]
         if path.startswith(prefix) and path[len(prefix) : len(prefix) + 1] in {"", "/"}:

@@ -567,7 +567,7 @@ class HttpProxyFlow(ABC):
         if task is not None:
             target.open += 1
             task.owner, self._task = self, task
-        return task
+        return task  # type: ignore[no-any-return]  # the pool has several kinds of connection
 
     def _dial_backend(self, action: DialBackendAction) -> None:
         options = DialOptions(action.first, self._selected, self._is_load, self._needs_task_since)

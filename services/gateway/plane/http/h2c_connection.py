@@ -68,7 +68,7 @@ class H2cConnection(TaskConnection):
                 shared.loop.call_soon(self._receive_frames)
         except BlockingIOError:
             pass
-        except (OSError, Http2Error, MalformedMessage):
+        except OSError, Http2Error, MalformedMessage:
             self._is_broken = True
         self._send_frames()
         self.may_read = True

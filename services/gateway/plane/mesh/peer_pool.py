@@ -288,7 +288,7 @@ class ConnectAttempt:
             self._sock.handshake()
         except BlockingIOError:
             return
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._fail()
             return
         self._timer.cancel()

@@ -14,7 +14,6 @@ from functools import partial
 from types import ModuleType
 
 from swarmbus.gateway.core.http.compression import CompressionBudget, Encoder
-from swarmbus.gateway.plane.resources.optional_packages import import_installed
 from swarmbus.gateway.plane.transport.loop import EpollEventLoop
 
 TURN_S = 0.002

@@ -114,7 +114,7 @@ class FramedTlsSocket(TlsSocket):
         head = self._head
         try:
             taken = self._sock.write(head + data[:size]) - len(head)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
         if taken < 0:
             self._head = head[taken:]
@@ -131,7 +131,7 @@ class FramedTlsSocket(TlsSocket):
             if len(data) < (1 if remaining else 2):
                 try:
                     record = self._sock.read(RECORD_BYTES_MAX)
-                except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+                except ssl.SSLWantReadError, ssl.SSLWantWriteError:
                     raise BlockingIOError from None
                 if not record:
                     raise ConnectionResetError("peer gateway closed the connection unexpectedly")
@@ -218,5 +218,5 @@ class FramedTlsSocket(TlsSocket):
     def _write(self, data: bytes) -> int:
         try:
             return self._sock.send(data)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None

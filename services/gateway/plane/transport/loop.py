@@ -14,7 +14,7 @@ import heapq
 import select
 import sys
 from collections.abc import Callable
-from typing import ParamSpec, Protocol
+from typing import Protocol
 
 from swarmbus.kit.runtime.clock import Clock
 
@@ -30,7 +30,6 @@ FAULTS_LOGGED_MAX = 100
 """The maximum number of tracebacks to log, so that a recurring failure can't fill the disk."""
 
 OnEvent = Callable[[int], None]
-P = ParamSpec("P")
 
 
 class Closable(Protocol):
@@ -124,7 +123,7 @@ class EpollEventLoop:
         heapq.heappush(self._timers, (self.now + delay_s, self._timer_count, timer))
         return timer
 
-    def run_catching_errors(self, work: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+    def run_catching_errors[**P](self, work: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Run a callback. If it raises an exception, abort the object that it belongs to and don't propagate."""
         try:
             work(*args, **kwargs)

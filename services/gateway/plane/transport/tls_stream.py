@@ -79,7 +79,7 @@ class TlsSocket(ABC):
         """Continue the handshake. Raises BlockingIOError until it is complete, and OSError if it fails."""
         try:
             self._sock.do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
 
     def getsockopt(self, level: int, option: int, size: int, /) -> bytes:
@@ -112,13 +112,13 @@ class TlsStream(TlsSocket):
             return b""
         try:
             return self._sock.read(size)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
 
     def send(self, data: memoryview | bytes) -> int:
         try:
             return self._sock.write(data)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise BlockingIOError from None
 
     def shutdown(self, how: int) -> None:
@@ -145,6 +145,6 @@ class TlsStream(TlsSocket):
         """Close the connection, after sending close_notify if that is possible without blocking."""
         try:
             self.shutdown(socket.SHUT_WR)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._sent_close_notify = True
         self._sock.close()

@@ -91,7 +91,7 @@ def parse_nftables(ruleset: Ruleset, sets: Ruleset) -> Iterator[BaseChain]:
         table = each["family"], each["table"]
         try:
             rules = list(_parse_rule(each["expr"], elements.get(table, {})))
-        except (LookupError, TypeError, ValueError, AttributeError):
+        except LookupError, TypeError, ValueError, AttributeError:
             rules = [Rule((), Verdict.UNKNOWN)]
         tables[table][each["chain"]] += rules
     listed = (each["table"] for each in ruleset if "table" in each)

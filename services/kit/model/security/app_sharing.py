@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -12,8 +11,6 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import SHARED_LABEL, get_allowed_stack_patterns
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.confinement import is_confined
-
-SharedT = TypeVar("SharedT", Secret, Network)
 
 
 def is_unconfined(spec: ServiceSpec) -> bool:
@@ -35,7 +32,7 @@ def without_previous_spec(service: Service) -> Service:
     return replace(service, previous_spec=None, previous_spec_version=0)
 
 
-def with_shared_stack(item: SharedT, stack: str) -> SharedT:
+def with_shared_stack[SharedT: (Secret, Network)](item: SharedT, stack: str) -> SharedT:
     labels: dict[str, str] = item.spec.annotations.labels
     stacks = ",".join(dict.fromkeys((*get_allowed_stack_patterns(labels), stack)))
     shared = replace(item.spec.annotations, labels={**labels, SHARED_LABEL: stacks})

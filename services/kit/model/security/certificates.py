@@ -84,7 +84,7 @@ def find_certificate_problem(pem: bytes) -> str:
         key = load_pem_private_key(keys[0], None)
     except TypeError:
         return "its private key is encrypted with a password, which gateways do not have"
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return "its private key is invalid"
     if encode_public_key_der(key) != certified_key:
         return "its private key does not match its first certificate"

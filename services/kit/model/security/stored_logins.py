@@ -81,7 +81,7 @@ def decode_auth(auth: str) -> dict[str, str]:
     """Reverse ``encode_auth``. The result is empty if ``auth`` is malformed."""
     try:
         found = json.loads(base64.urlsafe_b64decode(auth + "=="))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     items = found.items() if isinstance(found, dict) else ()
     return {key.lower(): value for key, value in items if isinstance(value, str) and value}

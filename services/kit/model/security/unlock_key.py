@@ -24,7 +24,7 @@ def parse_unlock_key(text: str) -> bytes:
     encoded = text.removeprefix(PREFIX)
     try:
         key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise _malformed_key_error("the key is incomplete or contains invalid characters") from None
     if len(key) != KEY_BYTES:
         raise _malformed_key_error(f"the key has {len(key)} bytes instead of {KEY_BYTES}")

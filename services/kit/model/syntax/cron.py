@@ -172,7 +172,7 @@ def parse_zone(name: str) -> tzinfo:
 
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, OSError, ValueError):
+    except ZoneInfoNotFoundError, OSError, ValueError:
         raise ValueError(f"there is no time zone {name!r}") from None
 
 

@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 from enum import StrEnum
 from functools import partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
@@ -27,8 +27,6 @@ DURATION_S_MAX = 290 * 365 * 86400.0
 
 Longer durations are capped, because Docker clients can't represent them and dates end at the year 9999.
 """
-
-ChoiceT = TypeVar("ChoiceT", bound=StrEnum)
 
 
 def reject_value(path: str, reason: str, value: object, hint: str = "") -> NoReturn:
@@ -115,7 +113,7 @@ def parse_bool(text: str, path: str) -> bool:
             reject_value(path, "is not a boolean", text, "use true or false")
 
 
-def parse_enum(kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
+def parse_enum[ChoiceT: StrEnum](kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
     """Parse the value of an enum, ignoring case."""
     for member in kind:
         if member.value == text.strip().lower():
@@ -123,6 +121,6 @@ def parse_enum(kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
     reject_value(path, "is not one of the possible values", text, "use " + ", ".join(member.value for member in kind))
 
 
-def make_enum_parser(kind: type[ChoiceT]) -> Callable[[str, str], ChoiceT]:
+def make_enum_parser[ChoiceT: StrEnum](kind: type[ChoiceT]) -> Callable[[str, str], ChoiceT]:
     """Return a parser that calls ``parse_enum`` for this enum."""
     return partial(parse_enum, kind)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -16,8 +16,6 @@ from msgspec.structs import replace
 from swarmbus.kit.model.objects import Node, NodeDescription
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
-
-ValueT = TypeVar("ValueT")
 
 RESERVED_LABEL_PREFIX: Final = "swarmbus."
 REPORT_PREFIX: Final = "Report/"
@@ -27,14 +25,14 @@ class MalformedValue(ValueError):
     """A stored value doesn't have its key's type."""
 
 
-def _decode_json(decoder: msgspec.json.Decoder[ValueT], text: str) -> ValueT:
+def _decode_json[ValueT](decoder: msgspec.json.Decoder[ValueT], text: str) -> ValueT:
     try:
         return decoder.decode(text)
     except (msgspec.DecodeError, RecursionError) as error:
         raise MalformedValue(str(error)) from None
 
 
-class ServiceKey(Generic[ValueT]):
+class ServiceKey[ValueT]:
     """A value of a service. Changing it doesn't restart tasks.
 
     Only admins can write the value, unless a feature's ``reserved_labels`` lets operators write ``label``.
@@ -75,7 +73,7 @@ class ServiceKey(Generic[ValueT]):
         return None
 
 
-class ReportForm(NamedTuple, Generic[ValueT]):
+class ReportForm[ValueT](NamedTuple):
     """The encoding of a report as entries of ``EngineDescription.plugins``."""
 
     prefixes: tuple[str, ...]
@@ -84,7 +82,7 @@ class ReportForm(NamedTuple, Generic[ValueT]):
     """Receives the entries that have one of the prefixes. It must ignore malformed ones."""
 
 
-class ReportKey(Generic[ValueT]):
+class ReportKey[ValueT]:
     """A value that a node reports about itself. Only that node's agent can write it."""
 
     def __init__(self, form: ReportForm[ValueT]) -> None:
@@ -108,7 +106,7 @@ class ReportKey(Generic[ValueT]):
         return self._parse(tuple(each for each in entries if each.startswith(prefixes)))
 
 
-def declare_report(name: str, value_type: type[ValueT], default: ValueT) -> ReportKey[ValueT]:
+def declare_report[ValueT](name: str, value_type: type[ValueT], default: ValueT) -> ReportKey[ValueT]:
     """Return the key of a report. A missing, malformed, or truncated value is read as ``default``.
 
     The leader truncates a value of about 4,000 characters of JSON, and shorter ones in an oversized description. Each

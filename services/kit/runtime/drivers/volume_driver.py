@@ -8,7 +8,6 @@ every process that it started.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -68,9 +67,6 @@ class VolumeDriverResponse(Value, frozen=True, kw_only=True):
     """For ``publish``, the volume's path if it isn't ``target_path``."""
 
 
-ResponseT = TypeVar("ResponseT", DriverInfo, VolumeDriverResponse)
-
-
 class VolumeDriver:
     def __init__(self, program: Path, step_s: float = driver_executable.STEP_S) -> None:
         self._program = program
@@ -90,7 +86,9 @@ class VolumeDriver:
         payload = msgspec.json.encode(msgspec.to_builtins(request) | always)
         return await self._run_step(name, payload, VolumeDriverResponse)
 
-    async def _run_step(self, step: str, payload: bytes, kind: type[ResponseT]) -> ResponseT:
+    async def _run_step[ResponseT: (DriverInfo, VolumeDriverResponse)](
+        self, step: str, payload: bytes, kind: type[ResponseT]
+    ) -> ResponseT:
         output = await driver_executable.run_driver_step(self._program, step, payload, self._step_s)
         try:
             return msgspec.json.decode(output.strip() or b"{}", type=kind)

@@ -63,7 +63,7 @@ def read_elf_requirements(path: Path) -> tuple[int, list[str]]:
             strings = read(*sections[link][1:3])
             needed = [value for tag, value in struct.iter_unpack("<QQ", read(offset, size)) if tag == _DT_NEEDED]
             names = [strings[each : strings.index(0, each)].decode(errors="replace") for each in needed]
-        except (struct.error, StopIteration, IndexError, OSError, OverflowError, ValueError):
+        except struct.error, StopIteration, IndexError, OSError, OverflowError, ValueError:
             return 0, []
     return max(map(int, re.findall(rb"\0GLIBC_2\.(\d{1,4})", strings)), default=0), names
 
@@ -78,6 +78,6 @@ def _read_elf_interpreter(file: IO[bytes], head: bytes, order: str) -> str:
             if kind == _PT_INTERP:
                 file.seek(offset)
                 return file.read(min(length, _NAME_BYTES_MAX)).rstrip(b"\0").decode(errors="replace")
-    except (struct.error, OSError, OverflowError, ValueError):  # The file is truncated or has invalid offsets.
+    except struct.error, OSError, OverflowError, ValueError:  # The file is truncated or has invalid offsets.
         return ""
     return ""

@@ -72,7 +72,7 @@ async def _resolve_host(host: str) -> set[str]:
     """Return a host's IPv4 addresses, if any. The network of builds has no IPv6."""
     try:
         found = await asyncio.get_running_loop().getaddrinfo(host, None, family=socket.AF_INET)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
     return {str(each[4][0]) for each in found}
 

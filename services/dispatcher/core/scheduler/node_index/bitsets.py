@@ -9,11 +9,9 @@ counting the rejected nodes is a single ``bit_count``.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TypeVar
 
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
 
-ValueT = TypeVar("ValueT")
 Bits = int
 """A set of nodes, with one bit for each node's row in the index."""
 ALL: Bits = -1
@@ -64,7 +62,7 @@ def indexes_to_bitset(rows: Iterable[int]) -> Bits:
     return bits
 
 
-def group_indexes_by_value(column: Sequence[ValueT]) -> Slices[dict[ValueT, dict[int, Bits]]]:
+def group_indexes_by_value[ValueT](column: Sequence[ValueT]) -> Slices[dict[ValueT, dict[int, Bits]]]:
     """Group rows by their value in ``column``, which has one value per row.
 
     Returns, for each value, the bitset of its rows in each block of ``BLOCK`` rows, keyed by block number.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
 
@@ -18,7 +18,7 @@ class _ClaimHolders:
         self.holders: dict[int, int] = {}
 
 
-class ExclusiveClaimIndex(Generic[KeyT]):
+class ExclusiveClaimIndex[KeyT: Hashable]:
     """The nodes on which each claim is held.
 
     If several tasks on a node hold a claim, it remains until all release it.

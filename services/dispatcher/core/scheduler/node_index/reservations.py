@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, repeat
-from typing import TypeVar
 
 import msgspec
 
@@ -33,7 +32,6 @@ from swarmbus.kit.model.specs import GenericResource
 from swarmbus.kit.model.storage.volumes import VolumeUse
 
 AssignedResources = tuple[GenericResource, ...]
-ItemT = TypeVar("ItemT")
 
 
 class Placement(msgspec.Struct, frozen=True, gc=False):
@@ -194,8 +192,8 @@ class ResourceReservations:
         return assigned == (placement.node, placement.generic, placement.volumes)
 
 
-def _repeat_by_counts(items: Sequence[ItemT], counts: Collection[int]) -> Sequence[ItemT]:
+def _repeat_by_counts[ItemT](items: Sequence[ItemT], counts: Collection[int]) -> Sequence[ItemT]:
     """Repeat each item by its count, which is at least 1."""
     if sum(counts) == len(items):
         return items
-    return list(chain.from_iterable(map(repeat, items, counts)))
+    return list(chain.from_iterable(map(repeat, items, counts, strict=False)))

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Generic, TypeVar
 
 _UNSHARDED_MAX = 1 << 12
 """A table is split into shards when it exceeds this size. The split takes half a millisecond."""
@@ -17,11 +16,8 @@ _SHARD_COUNT = 256
 It is a power of two, so that the low bits of a hash select the shard.
 """
 
-KeyT = TypeVar("KeyT", bound=str)
-ValueT = TypeVar("ValueT")
 
-
-class ShardedTable(Mapping[KeyT, ValueT], Generic[KeyT, ValueT]):
+class ShardedTable[KeyT: str, ValueT](Mapping[KeyT, ValueT]):
     """A mapping with unspecified iteration order."""
 
     __slots__ = ("_shard_mask", "_shards")

@@ -82,7 +82,7 @@ def find_local_node(directory: Path) -> NodeInstallation | None:
         path, version, lts_name, uses_shared_libraries = json.loads(output)
         binary = read_binary_platform(Path(path))
         uses_shared_libraries |= bool(find_system_requirements([Path(path)], SUPPLIED_LIBRARIES)[1])
-    except (OSError, ValueError, subprocess.SubprocessError):
+    except OSError, ValueError, subprocess.SubprocessError:
         return None
     prefix = Path(path).parent.parent
     architecture = ""

@@ -230,7 +230,7 @@ def _read_version_range(directory: Path, dependency_file: Path | None) -> _Versi
         if re.fullmatch(r"\d+\.\d+", str(poetry)):  # Poetry reads 3.11 as any 3.11 release.
             poetry = f"{poetry}.*"
         alternatives = [each & SpecifierSet(str(text)) for each in parse_constraint(str(poetry))]
-    except (InvalidSpecifier, InvalidVersion):
+    except InvalidSpecifier, InvalidVersion:
         hint = 'use a range such as ">=3.11"'
         raise InvalidArgument.at(PYPROJECT, "has an invalid Python version range", str(text or poetry), hint) from None
     return _VersionRange(str(text or poetry), alternatives)

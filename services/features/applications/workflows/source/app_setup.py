@@ -235,7 +235,7 @@ async def _plan(
         try:
             current = replace(stack.variables, values=stack.variables.values | updated)
             needs = await fetch_django_needs(context, file, current, needs, state, options, is_dry_run=is_dry_run)
-        except (FailedPrecondition, InvalidArgument):  # The build reports the same error, with its remedy.
+        except FailedPrecondition, InvalidArgument:  # The build reports the same error, with its remedy.
             needs = AppNeeds()
         needs = limit_to_offered(needs, offered) if state.has_worked else needs
     if provider := load_setup_provider():

@@ -343,7 +343,7 @@ def _guess_app_name(directory: Path, files: Sequence[Path]) -> str:
             texts = (read_stack_file(str(directory / each))[1] for each in files if (directory / each).is_file())
             return guess_stack_name(texts) or default_stack_name(directory)
         return _local_app_name(directory)
-    except (SwarmError, OSError):
+    except SwarmError, OSError:
         return ""
 
 

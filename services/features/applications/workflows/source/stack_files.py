@@ -33,7 +33,7 @@ def read_declared_name(directory: Path) -> str:
     """Return the name in a directory's stack file, even if the file is invalid, or an empty string."""
     try:
         found = read_own_stack_file(directory)
-    except (InvalidArgument, OSError):
+    except InvalidArgument, OSError:
         return ""
     return guess_stack_name([found[1]]) if found else ""
 

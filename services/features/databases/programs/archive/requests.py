@@ -93,7 +93,7 @@ class RequestListener:
         try:
             with connection.makefile("rb") as lines:
                 return Caller(connection, msgspec.json.decode(lines.readline(_LINE_MAX_BYTES), type=Request))
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             connection.close()
             return None
 

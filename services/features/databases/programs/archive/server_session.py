@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import select
 from contextlib import suppress
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import msgspec
 
@@ -23,8 +23,6 @@ from swarmbus.features.databases.records import ARCHIVE_SLOT, ARCHIVER_ROLE
 from swarmbus.features.databases.task_contract import FORMER_GENERATION_SETTING, ArchiverSettings
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.model.value import Value
-
-RowT = TypeVar("RowT")
 
 KEEPALIVES: Final = "keepalives_idle=30 keepalives_interval=10"
 """The connection options that end a stream from a lost host."""
@@ -84,7 +82,7 @@ class ServerSession:
         self._psql.wait(0.2)  # The server logs an error for a client that is killed.
         self._psql.close()
 
-    def _query(self, statement: str, row: type[RowT]) -> RowT:
+    def _query[RowT](self, statement: str, row: type[RowT]) -> RowT:
         process = self._psql.process
         assert process.stdin is not None, "psql reads a pipe"
         assert process.stdout is not None, "psql writes to a pipe"

@@ -9,12 +9,10 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from swarmbus.kit import portable
 from swarmbus.kit.runtime.log import Log
-
-ResultT = TypeVar("ResultT")
 
 _CREATE_RULESET: Final = 444
 _ADD_RULE: Final = 445
@@ -28,7 +26,7 @@ _ACCESS_BY_VERSION: Final = (_WRITE_FILE | 0x1FF0, 1 << 13, 1 << 14)
 _log = Log("restore")
 
 
-def start_with_write_limit(directory: Path, start: Callable[[], ResultT]) -> ResultT:
+def start_with_write_limit[ResultT](directory: Path, start: Callable[[], ResultT]) -> ResultT:
     """Call ``start`` in a restricted thread, whose children inherit the limit. Without Landlock, there is no limit."""
 
     def run() -> ResultT:

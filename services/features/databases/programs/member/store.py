@@ -93,6 +93,6 @@ def _call(request: LeaseRequest) -> SharedState | None:
                 reply = msgspec.json.decode(replies.readline(), type=LeaseReply)
         finally:
             os.close(directory)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
     return None if reply.error else SharedState(reply)

@@ -99,7 +99,7 @@ def run_configure(arguments: Sequence[str]) -> int:
         try:
             configure(task, old, new)
             write_configuration(task, new)
-        except (SwarmError, OSError):
+        except SwarmError, OSError:
             with suppress(SwarmError, OSError):
                 configure(task, old, old)
             raise

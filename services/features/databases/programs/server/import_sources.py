@@ -10,7 +10,7 @@ import threading
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import IO, Final, NamedTuple, NoReturn, TypeVar, cast
+from typing import IO, Final, NamedTuple, NoReturn, cast
 
 import msgspec
 
@@ -88,7 +88,6 @@ SELECT jsonb_build_array(pg_export_snapshot(), jsonb_build_array(
 ));
 """
 """Prints the snapshot's name and a ``SourceCatalog`` as one line of JSON."""
-_T = TypeVar("_T")
 
 
 class Source(NamedTuple):
@@ -123,7 +122,7 @@ class _Tool:
             self.raise_failure()
         return lines
 
-    def query(self, sql: str, kind: type[_T]) -> _T:
+    def query[T](self, sql: str, kind: type[T]) -> T:
         """Send statements to psql, and return the one line of JSON that they print."""
         with suppress(BrokenPipeError):
             self.input.write(sql.encode())

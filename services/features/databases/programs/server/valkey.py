@@ -119,7 +119,7 @@ def _run_valkey(task: ServerTask, lock: int, data: Path, *, port: int) -> Iterat
     wanted = read_configuration(task)
     text = build_valkey_config(task.memory_bytes, _list_hashes(task, wanted), admin_password, _choose_settings(wanted))
     write_atomic(config, text.encode())
-    command = (
+    command: tuple[str | Path, ...] = (
         task.runtime / "bin/valkey-server", config, "--dir", data, "--port", str(port),
         "--bind", *(("*", "-::*") if task.settings.has_network else ("127.0.0.1",)),
         "--unixsocket", f"{task.socket_directory}/valkey.sock", "--unixsocketperm", "700",

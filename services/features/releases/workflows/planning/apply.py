@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from contextlib import aclosing
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -36,7 +35,6 @@ from swarmbus.spec.stack.networks import NOUN as NETWORK
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 from swarmbus.spec.stack.secrets_configs import StackSecretOrConfig, build_config_spec, build_secret_spec
 
-SpecT = TypeVar("SpecT", SecretSpec, ConfigSpec)
 PayloadsByName = Mapping[tuple[str, str], Secret | Config]
 """Current secrets and configs by object type and name."""
 
@@ -109,7 +107,7 @@ async def _skip_unwanted_canary(
             await skip_canary(client, service)
 
 
-def _with_new_labels(old: SpecT, new: SpecT) -> SpecT:
+def _with_new_labels[SpecT: (SecretSpec, ConfigSpec)](old: SpecT, new: SpecT) -> SpecT:
     labels = {**select_fingerprint_labels(old.annotations.labels), **new.annotations.labels}
     return replace(old, annotations=replace(new.annotations, labels=labels))
 

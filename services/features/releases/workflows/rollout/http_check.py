@@ -123,7 +123,7 @@ async def _has_host_error_page(
             found = [await part.has_host_error_page(client, task_id, address) for part in load_parts(ReleaseChecksPart)]
     except (Unavailable, ResourceExhausted) as error:
         raise Unavailable(error.message) from None
-    except (TimeoutError, SwarmError):
+    except TimeoutError, SwarmError:
         return None
     return any(found)
 

@@ -121,7 +121,7 @@ class LeaseStore(dcs.AbstractDCS):
         sent_at = time.monotonic()
         reply = self._call(action)
         with self._lease_lock:
-            self._is_holder = reply["is_done"]
+            self._is_holder = bool(reply["is_done"])
             if self._is_holder:
                 self.extend_deadline(sent_at)
             return self._is_holder
