@@ -42,6 +42,8 @@ NOT_MESSAGES = {"raft/member/member.py", "supervisor/settings_subprocess.py"}
 """The files in which ``message`` is a dictionary."""
 EXCEPTIONS = {
     "kit/model/previous_release/status_parsing.py": "reads a status without a typed reason",
+    "kit/model/previous_release/database_servers.py": "reads the error of a server that runs its old code",
+    "agent/shell/driver_calls.py": "reads the error of a driver that follows the example of 0.5.0",
     "kit/model/status/status_text.py": "classifies text for display, and finds a canary that is paused without evidence",
     "kit/model/status/finding_text.py": "shortens findings for display",
     "kit/model/status/backup_messages.py": "reads the results of backup tasks, which have no fields",

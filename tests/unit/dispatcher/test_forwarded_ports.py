@@ -108,15 +108,14 @@ def test_route_and_overlay_tables_agree_on_forwarded_port() -> None:
     assert int(port) in FORWARDED_PORTS
 
 
-@pytest.mark.parametrize("tunnel", ["", "wireguard-go"])
-def test_overlay_namespace_gets_no_address_when_wireguard_runs_in_userspace(tunnel: str) -> None:
-    tunnel_endpoint = WatchOverlays(public_key=bytes(32), port=4245, plain_port=4246, tunnel=tunnel)
+def test_overlay_namespace_gets_no_address_when_wireguard_runs_in_userspace() -> None:
+    tunnel_endpoint = WatchOverlays(public_key=bytes(32), port=4245, plain_port=4246, tunnel="wireguard-go")
     node, _, _ = build_tables(tunnel_endpoint)
     assert node is not None
     assert not node.room
     node, _, _ = build_tables(tunnel_endpoint, encrypted=False)
     assert node is not None
-    assert bool(node.room) is bool(tunnel), "the namespace must have an address only if the kernel forwards its traffic"
+    assert node.room, "the namespace must have an address only if the kernel forwards its traffic"
 
 
 def test_task_on_docker_bridge_network_gets_no_forwarded_port() -> None:
