@@ -38,8 +38,8 @@ reset_tzpath((*_tzpath.TZPATH, __import__("sys").base_prefix + "/lib/zoneinfo"))
 """,
 }
 """Code for the modules that otherwise look for their data in a fixed installation directory."""
-DEFAULT_MINOR: Final = 14
-"""Python 3.14 is preferred. It is a constant so that every computer selects the same version for an application."""
+DEFAULT_MINOR: Final = 15
+"""Python 3.15 is preferred. It is a constant so that every computer selects the same version for an application."""
 
 
 def _make_relocatable(prefix: Path) -> None:

@@ -223,15 +223,15 @@ def test_python_update_fetches_newest_patch_from_conda_forge(tmp_path: Path, cha
 
 
 @needs_uv
-@pytest.mark.parametrize("named", ["3.14", ""])
+@pytest.mark.parametrize("named", ["3.15", ""])
 def test_python_keeps_version_of_release_until_update(tmp_path: Path, channel: Path, named: str) -> None:
     request = create_build_request(tmp_path, {".python-version": named})
     for patch, is_update, expected in ((1, False, 1), (2, False, 1), (3, True, 3), (4, False, 3)):
-        script = f"#!/bin/sh\necho '{json.dumps([(3, 14, patch), 'cpython', 'cpython-314'])}'"
-        publish(channel, NATIVE_ARCH, "python", f"3.14.{patch}", {"bin/python3": script})
+        script = f"#!/bin/sh\necho '{json.dumps([(3, 15, patch), 'cpython', 'cpython-315'])}'"
+        publish(channel, NATIVE_ARCH, "python", f"3.15.{patch}", {"bin/python3": script})
         workspace = Workspace(replace(request, updates_runtimes=is_update), tmp_path, request.directory)
         choice = choose_interpreter(workspace, Resolver(workspace, None, extras=()), [NATIVE_ARCH])
-        assert choice.interpreter.target.version == (3, 14, expected)
+        assert choice.interpreter.target.version == (3, 15, expected)
         request = replace(request, pins=workspace.pins)
         for cache in (request.cache, tmp_path / "packages"):
             shutil.rmtree(cache)

@@ -115,7 +115,7 @@ _OTHER_PLATFORM: Final = re.compile(
     r"(?im)^(?:npm_config_)?(?:os|cpu|(?:target_)?(?:platform|arch)|omit|optional) ?=|supportedArchitectures"
 )
 _NUMBER_MAX: Final = 99
-_SUGGESTED_MAJOR: Final = 22
+_SUGGESTED_MAJOR: Final = 26
 _STANDALONE_TOKENS: Final = frozenset({"node", "npm", "run", "start", "exec", "HOST", "HOSTNAME", "0.0.0.0"})  # noqa: S104
 _COPY_NEXT_ASSETS: Final = (
     "if [ -d .next/standalone/.next ]; then [ ! -d .next/static ] || cp -R .next/static .next/standalone/.next/; "
