@@ -11,6 +11,7 @@ import sys
 from collections.abc import Mapping
 from contextvars import copy_context
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -19,6 +20,7 @@ from swarmbus.features.applications.builders.go import prepare_go
 from swarmbus.features.applications.builders.node.distributions import NodeInstallation
 from swarmbus.features.applications.builders.node.installation_sources import convert_range, update_host_node
 from swarmbus.features.applications.builders.packaging import prepare_toolchains
+from swarmbus.features.applications.builders.python import version_choice
 from swarmbus.features.applications.builders.python.resolver import Resolver
 from swarmbus.features.applications.builders.python.version_choice import choose_interpreter
 from swarmbus.features.applications.builders.python.workspace import Workspace
@@ -235,6 +237,31 @@ def test_python_keeps_version_of_release_until_update(tmp_path: Path, channel: P
         request = replace(request, pins=workspace.pins)
         for cache in (request.cache, tmp_path / "packages"):
             shutil.rmtree(cache)
+
+
+@needs_uv
+def test_deployed_application_keeps_python_after_default_changes(
+    tmp_path: Path, channel: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def deploy(requirements: str, pins: Mapping[str, str]) -> tuple[str, Mapping[str, str]]:
+        request = replace(create_build_request(tmp_path, {"requirements.txt": requirements}), pins=pins)
+        workspace = Workspace(request, tmp_path, request.directory)
+        resolver = Resolver(workspace, request.directory / "requirements.txt", extras=())
+        return choose_interpreter(workspace, resolver, [NATIVE_ARCH]).interpreter.target.minor_version, workspace.pins
+
+    def find_unsupported(*args: Any) -> tuple[int, list[str]]:
+        resolver, *_, candidate, _ = args
+        return 0, ["package"] * (f"not {candidate.request}" in resolver.file.read_text())
+
+    for minor in (14, 15):
+        script = f"#!/bin/sh\necho '{json.dumps([(3, minor, 1), 'cpython', f'cpython-3{minor}'])}'"
+        publish(channel, NATIVE_ARCH, "python", f"3.{minor}.1", {"bin/python3": script})
+    monkeypatch.setattr(version_choice, "_find_unsupported_packages", find_unsupported)
+    with monkeypatch.context() as previous:
+        previous.setattr(version_choice, "DEFAULT_MINOR", 14)
+        _, pins = deploy("", {})
+    assert [deploy(each, pins)[0] for each in ("", "# changed", "# not 3.14")] == ["3.14", "3.14", "3.15"]
+    assert [deploy(each, {})[0] for each in ("", "# not 3.15")] == ["3.15", "3.14"]
 
 
 def test_missing_uv_and_go_are_downloaded(tmp_path: Path, channel: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -42,10 +42,12 @@ from swarmbus.operations.packages.uv import UvFailed
 VERSION_VARIABLE: Final = "PYTHON_VERSION"
 _OLD_CODE_MINOR: Final = 9
 """Python 3.9 is the last version with the aliases, such as ``collections.Mapping``, that code for Python 2 uses."""
+_KEPT_MINOR: Final = 14
+"""The default of 0.5.0. An application keeps this version or a later one even if its dependencies change."""
 _NEWEST_MINOR: Final = 19
 _PATCH_MAX: Final = 50
 _NEWEST_PYTHON: Final = {
-    "django": (("3.2", 9), ("4.1", 10), ("4.2", 11), ("5.1", 12), ("5.2", 13)),
+    "django": (("3.2", 9), ("4.1", 10), ("4.2", 11), ("5.1", 12), ("5.2", 13), ("6.1", 14)),
     "flask": (("1.1", 9), ("2.3.3", 11)),
     "jinja2": (("2.11", 9),),
     "pydantic": (("1.10.17", 11),),
@@ -270,14 +272,16 @@ def _choose_supported_version(
     if resolver.date is not None:
         newest = compute_newest_minor(resolver.date)
         candidates.sort(key=lambda each: max(each.version[1], min(newest, DEFAULT_MINOR)))
+    earlier = _find_earlier_candidate(workspace, resolver, candidates)
     find = partial(find_app_interpreter, workspace.request)
     # Use any allowed interpreter that is already installed. It can resolve packages for the other Python versions too,
     # which avoids downloading them.
     first = next((found for each in candidates if (found := find(each.request)) is not None), None)
+    likely = earlier or candidates[0]
     try:
-        python = (first or _ensure_interpreter(workspace, candidates[0].request)).program
+        python = (first or _ensure_interpreter(workspace, likely.request)).program
     except Unavailable as error:
-        raise _installation_error(f"Python 3.{candidates[0].version[1]}", error, "check your connection") from None
+        raise _installation_error(f"Python 3.{likely.version[1]}", error, "check your connection") from None
     probe = partial(_find_unsupported_packages, resolver, python, architectures)
     best, limited_by = _find_best_candidate(candidates, probe)
     reason = f"the newest that {limited_by} supports" if limited_by else "the default"
@@ -285,9 +289,7 @@ def _choose_supported_version(
         reason = f"the project requires {allowed.text}"
     if not limited_by and resolver.date is not None:
         reason = f"the closest to {resolver.date}"
-    pinned = _create_series_pin(workspace, resolver).read_runtime(workspace.request, "python")
-    earlier = next((each for each in candidates if pinned.startswith(f"3.{each.version[1]}.")), best)
-    if earlier != best and _find_best_candidate([earlier, best], probe)[0] == earlier:
+    if earlier and earlier != best and _find_best_candidate([earlier, best], probe)[0] == earlier:
         best, reason = earlier, "as in the last release"
     try:
         interpreter = _ensure_interpreter(workspace, best.request)
@@ -296,6 +298,18 @@ def _choose_supported_version(
         interpreter = installed[_find_best_candidate(list(installed), probe)[0]]
         reason = f"uv cannot download 3.{best.version[1]}"
     return VersionChoice(interpreter, f"{reason}; use .python-version to select another")
+
+
+def _find_earlier_candidate(
+    workspace: Workspace, resolver: Resolver, candidates: Sequence[_Candidate]
+) -> _Candidate | None:
+    """Return the version of the last release, unless a changed declaration calls for a new selection."""
+    pinned = _create_series_pin(workspace, resolver).read_runtime(workspace.request, "python")
+    for each in candidates:
+        is_kept = each.version[1] >= _KEPT_MINOR and not resolver.date and _read_pinned_version(workspace, each.request)
+        if is_kept or pinned.startswith(f"3.{each.version[1]}."):
+            return each
+    return None
 
 
 def _list_candidates(allowed: _VersionRange) -> list[_Candidate]:
