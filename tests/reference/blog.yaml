@@ -64,7 +64,7 @@ posts/models.py: |
 posts/static/a.css: |
   body{}
 requirements.txt: |
-  django==5.2.20
+  django==6.1.4
   gunicorn==27.0.1
   psycopg[binary]==3.3.11
   whitenoise==6.12.0

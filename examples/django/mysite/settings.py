@@ -10,7 +10,6 @@ ROOT_URLCONF = "mysite.urls"
 INSTALLED_APPS = ["django.contrib.staticfiles", "notes"]
 MIDDLEWARE = ["django.middleware.security.SecurityMiddleware", "whitenoise.middleware.WhiteNoiseMiddleware"]
 TEMPLATES = [{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}]
-DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 TIME_ZONE = "UTC"
 
 # psycopg reads the address, the user, and the password from the PG variables that `depends_on` sets.
