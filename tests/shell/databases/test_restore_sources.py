@@ -106,6 +106,19 @@ def test_restore_needs_choice_before_first_term() -> None:
     assert resolve(shop, OLD, at=3e9).origin.archive_volume == SECOND.archive_volume
 
 
+def test_restore_needs_choice_before_promotion_that_no_migration_has_recorded() -> None:
+    with pytest.raises(FailedPrecondition, match="no record"):
+        resolve(replace(SHOP, terms=()), OLD, at=400.5)
+
+
+def test_change_keeps_history_unknown_before_promotion_that_no_migration_has_recorded() -> None:
+    cluster, shop = Cluster(), replace(SHOP, terms=())
+    cluster.add(shop)
+    changed = cluster.run(lambda context: lifecycle._with_terms(context, shop, shop, ()))
+    assert history.find_serving_volume(changed.terms, 400.5) == ""
+    assert history.find_serving_volume(changed.terms, 3e9) == SECOND.archive_volume
+
+
 def test_remote_restore_downloads_one_base_backup_of_removed_instance(monkeypatch: pytest.MonkeyPatch) -> None:
     store_copies(monkeypatch, FULL, tags=replace(TAGS, is_confined=True))
     found = resolve(SHOP, at=250.0)

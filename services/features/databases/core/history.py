@@ -23,7 +23,9 @@ from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.task_output import TIME_MAX
 from swarmbus.features.databases.records import Database, Term
 from swarmbus.features.databases.task_contract import Period
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.storage.local_volumes import is_volume_name
+from swarmbus.migrations.database_servers import add_terms
 
 TERMS_MAX: Final = 32
 _PERIODS_MAX: Final = 4
@@ -63,8 +65,14 @@ def find_serving_volume(terms: Sequence[Term], at: float) -> str:
     return next((each.volume for each in reversed(terms) if each.since <= at), "")
 
 
-def read_terms(database: Database) -> tuple[Term, ...]:
-    """Return the terms of a stored database, oldest first. Without any, the name has always had its volume."""
+def read_terms(database: Database, services: Sequence[Service] = ()) -> tuple[Term, ...]:
+    """Return the terms of a stored database, oldest first. Without any, the name has always had its volume.
+
+    A client must pass all services, because a 0.5.0 leader hasn't applied the migration step that adds missing terms.
+    """
+    server = None if database.terms else next((each for each in services if each.name == database.name), None)
+    if server is not None and (migrated := definitions.read_database(add_terms(server, services))):
+        database = replace(database, terms=migrated.terms)
     volume = get_backed_up_volume(database)
     is_valid = are_valid_terms(database.terms) and database.terms[-1].volume == volume
     return database.terms if is_valid else (Term(volume=volume),)

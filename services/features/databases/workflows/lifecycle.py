@@ -490,7 +490,7 @@ async def _fetch_last_periods(context: Context, current: Database | None, databa
 async def _with_terms(
     context: Context, database: Database, current: Database | None, periods: Sequence[Period]
 ) -> Database:
-    terms = () if current is None else history.read_terms(current)
+    terms = () if current is None else history.read_terms(current, await context.client.services.list())
     volume = history.get_backed_up_volume(database)
     now = await fetch_cluster_time(context) if terms and terms[-1].volume != volume else 0.0
     return history.with_terms(database, history.continue_terms(history.record_periods(terms, periods), volume, now))

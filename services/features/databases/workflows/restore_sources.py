@@ -192,8 +192,9 @@ def build_uncovered_error(name: str, at: float, periods: Sequence[Period]) -> Fa
 
 async def _find_backups(search: _Search, source: Database) -> None:
     context, request = search.context, search.request
-    databases = list(filter(None, map(definitions.read_database, await context.client.services.list())))
-    search.terms, current = history.read_terms(source), history.get_backed_up_volume(source)
+    services = await context.client.services.list()
+    databases = list(filter(None, map(definitions.read_database, services)))
+    search.terms, current = history.read_terms(source, services), history.get_backed_up_volume(source)
     wanted = request.instance.partition("@")[0] or (
         current if request.at is None else history.find_serving_volume(search.terms, request.at)
     )

@@ -233,7 +233,7 @@ def _list_periods(cluster: _Cluster, database: Database, reported: tuple[Period,
                 if each.service_id in ids and not each.is_stale:
                     yield from _read_summary(each.report.facts).periods
 
-    return history.limit_to_terms(history.read_terms(database), get_periods) if reported else ()
+    return history.limit_to_terms(history.read_terms(database, cluster.services), get_periods) if reported else ()
 
 
 def _assess_members(cluster: _Cluster, server: Service, database: Database) -> Replication | None:
