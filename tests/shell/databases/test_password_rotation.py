@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count
-from unittest.mock import AsyncMock
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.features.databases.core import attaching, definitions
 from swarmbus.features.databases.core.rotation import get_password_id
-from swarmbus.features.databases.programs.server.configuration import TaskConfiguration
+from swarmbus.features.databases.programs.server.configuration import TaskConfiguration, lock_configuration
 from swarmbus.features.databases.records import Access, Configuration, Role
 from swarmbus.features.databases.task_contract import ConfigurationChange, ImportedTable, ImportResult
 from swarmbus.features.databases.workflows import lifecycle, rotation, transfer
@@ -167,14 +168,28 @@ def test_import_stores_valid_locale(monkeypatch: pytest.MonkeyPatch, locale: str
     assert (definitions.read_database(cluster.server).locale, cluster.list_running()[1].id) == (stored, server)
 
 
-def test_server_without_configuration_program_has_restart_as_remedy() -> None:
+@pytest.mark.parametrize(
+    "error",
+    [
+        b"error: the first argument must be one of serve, archive, sql",
+        b"error: an earlier version of swarmbus started prod: run `swarmctl service restart prod`",
+    ],
+    ids=["0.4.0", "0.5.0"],
+)
+def test_server_without_configuration_program_has_restart_as_remedy(error: bytes) -> None:
     async def configure(context: Context) -> None:
-        error = b"error: the first argument must be one of serve, archive, sql"
         context.client.exec.run = AsyncMock(return_value=(78, b"", error))
         await send_configuration(context, DATABASE)
 
     with pytest.raises(FailedPrecondition, match="`swarmctl service update --force prod`"):
         Cluster().run(configure)
+
+
+def test_current_program_in_server_without_configuration_files_has_restart_as_remedy(tmp_path: Path) -> None:
+    task = Mock(run_directory=tmp_path)
+    task.settings.name = "prod"
+    with pytest.raises(FailedPrecondition, match="`swarmctl service update --force prod`"), lock_configuration(task):
+        pytest.fail("the server would ignore the change")
 
 
 def test_setting_is_stored_only_when_server_accepts_it() -> None:

@@ -24,6 +24,7 @@ from swarmbus.features.databases.task_contract import (
     ConfigurationChange,
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.previous_release.database_servers import describe_outdated_server
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
@@ -77,7 +78,7 @@ def measure_rotation_s(task: ServerTask) -> int:
 
 
 def reset_configuration(task: ServerTask) -> None:
-    """Start from the environment."""
+    """Start from the environment, and mark the task as one whose main process reads these files."""
     for name in (APP_PASSWORD_FILE, CONSOLE_PASSWORD_FILE, _NEXT_PASSWORD_FILE, _CONFIGURATION_FILE):
         (task.run_directory / name).unlink(missing_ok=True)
     (task.run_directory / _LOCK_FILE).touch()
@@ -85,7 +86,9 @@ def reset_configuration(task: ServerTask) -> None:
 
 @contextmanager
 def lock_configuration(task: ServerTask) -> Iterator[TaskConfiguration]:
-    with (task.run_directory / _LOCK_FILE).open() as file:
+    if not (path := task.run_directory / _LOCK_FILE).exists():  # A task from before 0.5.0 can run this program.
+        raise FailedPrecondition(describe_outdated_server(task.settings.name))
+    with path.open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield read_configuration(task)
 
