@@ -16,11 +16,7 @@ from tests.scheduling import ROOT, run_git
 from tests.support.seeds import SEED
 from tests.tiers import TIERS
 
-UNSHARDED_STEPS = {
-    "lint": ("make", "--no-print-directory", "lint"),
-    "lowest": ("tools/test-lowest", sys.prefix),
-    "conda": ("tools/test-conda", sys.prefix),
-}
+UNSHARDED_STEPS = {"lint": ("make", "--no-print-directory", "lint")}
 JOURNALS = Path(sys.prefix, "test-full")
 
 

@@ -77,8 +77,10 @@ def test_workflow_tests_every_supported_python() -> None:
     assert PROJECT["requires-python"] == f">={PYTHONS[0]}"
 
 
-def test_requirements_have_lower_bounds_and_only_pysyncobj_is_pinned() -> None:
+def test_lower_bounds_are_tested_versions_and_only_pysyncobj_is_pinned() -> None:
+    locked = {canonicalize_name(pin.name): str(pin.specifier)[2:] for pin in read_lock("requirements.lock")}
     for requirement in map(
         Requirement, [*PROJECT["dependencies"], *EXTRAS["top"], *EXTRAS["deploy"], *EXTRAS["traces"]]
     ):
-        assert [each.operator for each in requirement.specifier] == ["==" if requirement.name == "pysyncobj" else ">="]
+        operator = "==" if requirement.name == "pysyncobj" else ">="
+        assert str(requirement.specifier) == operator + locked[canonicalize_name(requirement.name)], requirement
