@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-import ssl
 from collections.abc import Iterable, Mapping
 from datetime import UTC
 from email.utils import parsedate_to_datetime
@@ -25,6 +24,7 @@ from swarmbus.ca.shell.crypto import load_signing_key
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.http_client import BadResponse, HttpResponse, send_request
+from swarmbus.kit.runtime.tls import create_client_context
 
 REQUEST_TIMEOUT_S = 15.0
 STALE_NONCES_MAX = 10
@@ -104,10 +104,7 @@ class AcmeClient:
         self._clock = clock
         self._endpoints: _AcmeDirectory | None = None
         self._nonce = ""
-        self._context = ssl.create_default_context()
-        # Disable strict verification. Python 3.13 enables it by default, and it rejects private CAs that earlier
-        # versions accepted.
-        self._context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        self._context = create_client_context()
 
     @property
     def thumbprint(self) -> str:

@@ -37,6 +37,7 @@ from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.security.certificates import encode_private_key_pem, encode_public_key_der
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.http_client import BadResponse, send_request
+from swarmbus.kit.runtime.tls import create_client_context
 
 REQUEST_TIMEOUT_S = 5.0
 LIFETIME_MIN_S = 24 * 3600.0
@@ -101,11 +102,7 @@ class ExternalCaClient:
         self, anchor: bytes, cluster_id: ClusterId, now: float, client_issuer: RootCaMaterial | None
     ) -> ssl.SSLContext:
         """Create a TLS context that trusts the external CA's root, with a client certificate if one can be issued."""
-        context = ssl.create_default_context(cadata=anchor.decode(errors="replace"))
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        # Disable strict verification. Python 3.13 enables it by default, and it rejects CAs that earlier versions
-        # accepted.
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context = create_client_context(cadata=anchor.decode(errors="replace"))
         if client_issuer is None:
             return context
         private = ec.generate_private_key(ec.SECP256R1())

@@ -24,6 +24,7 @@ from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_b
 from swarmbus.operations.packages.conda_archives import unpack_package
 from swarmbus.operations.packages.downloads import (
     CHANNEL,
+    create_tls_context,
     download_packages,
     get_channel_url,
     get_package_cache,
@@ -163,7 +164,8 @@ def check_channel() -> None:
     if channel.startswith("file:"):
         return
     try:
-        urlopen(Request(f"{channel}/noarch/repodata.json.zst", method="HEAD"), timeout=CONNECT_TIMEOUT_S).close()  # noqa: S310
+        request = Request(f"{channel}/noarch/repodata.json.zst", method="HEAD")  # noqa: S310
+        urlopen(request, timeout=CONNECT_TIMEOUT_S, context=create_tls_context()).close()  # noqa: S310
     except HTTPError as error:
         error.close()
     except (OSError, HTTPException, ValueError) as error:

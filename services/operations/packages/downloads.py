@@ -31,6 +31,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_chunks
 from swarmbus.kit.runtime.host.system_commands import run_program
+from swarmbus.kit.runtime.tls import create_client_context
 from swarmbus.operations.packages.build_cache import get_cache_directory
 from swarmbus.operations.packages.locks import WHEEL_SOURCE, LockedPackage, read_pip_lock
 
@@ -85,7 +86,7 @@ def find_fallback_certificates() -> str | None:
 
 
 def create_tls_context() -> ssl.SSLContext:
-    return ssl.create_default_context(cafile=find_fallback_certificates())
+    return create_client_context(cafile=find_fallback_certificates())
 
 
 async def download_packages(packages: Sequence[LockedPackage], title: str, report: Callable[[str], None]) -> None:

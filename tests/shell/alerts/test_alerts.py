@@ -50,7 +50,7 @@ from tests.support.fakes.alert_receivers import http_proxy, http_receiver, mail_
 from tests.support.fakes.clock_and_ids import ManualClock
 from tests.support.fakes.control_server import ControlServer
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
-from tests.support.fakes.pki import web_certificate
+from tests.support.fakes.pki import make_minimal_chain, web_certificate
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
 
@@ -653,3 +653,21 @@ def test_teams_delivery_fails_when_200_response_contains_error_message() -> None
                 )
 
     run_async(scenario())
+
+
+def test_receiver_with_hand_made_private_ca_is_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    authority, certificate = tmp_path / "ca.pem", tmp_path / "server.pem"
+    for path, content in zip((authority, certificate), make_minimal_chain("127.0.0.1"), strict=True):
+        path.write_bytes(content)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.load_cert_chain(certificate)
+
+    async def send() -> str:
+        async with http_receiver(server) as receiver:
+            destination = build_destination(f"https://127.0.0.1:{receiver.port}/")
+            return await NotificationTransport(ManualClock()).send(AlertFormat.JSON, destination, DOWN)
+
+    with pytest.raises(DeliveryFailed, match="certificate is not trusted"):
+        run_async(send())
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority))
+    assert run_async(send()) == "200 ok"

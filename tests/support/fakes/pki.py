@@ -131,6 +131,19 @@ def web_certificate(*names: str, days: float = 30) -> bytes:
     return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM) + private
 
 
+def make_minimal_chain(name: str) -> tuple[bytes, bytes]:
+    """Return a CA without a key usage, as ``openssl req -x509`` creates, and a server's certificate with its key."""
+    own = web_certificate(name)
+    server, key = x509.load_pem_x509_certificate(own), ec.generate_private_key(ec.SECP256R1())
+    issuer = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "private CA")])
+    builders = (
+        _builder(issuer, issuer, key.public_key(), days=30).add_extension(x509.BasicConstraints(True, None), True),
+        _builder(server.subject, issuer, server.public_key(), days=30).add_extension(server.extensions[0].value, False),
+    )
+    authority, issued = (each.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM) for each in builders)
+    return authority, issued + own.removeprefix(server.public_bytes(serialization.Encoding.PEM))
+
+
 def _general_name(name: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(name))

@@ -23,6 +23,7 @@ from swarmbus.features.alerts.shell.failures import RESPONSE_LENGTH_MAX, Content
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.http_client import BadResponse, ProxyFailed, format_basic_credentials, send_request
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.tls import create_client_context
 
 ATTEMPT_S = 15.0
 SMTP_STEP_FRACTION = 2 / 3
@@ -44,7 +45,7 @@ class NotificationTransport:
     def __init__(
         self,
         clock: Clock,
-        context: Callable[[], ssl.SSLContext] = ssl.create_default_context,
+        context: Callable[[], ssl.SSLContext] = create_client_context,
         *,
         attempt_s: float = ATTEMPT_S,
         proxies: ProxySettings | None = None,

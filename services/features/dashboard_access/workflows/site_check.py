@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from swarmbus.features.dashboard_access.core.service import CLUSTER_HEADER, Site
 from swarmbus.kit.runtime.blocking_http import open_response
+from swarmbus.kit.runtime.tls import create_client_context
 
 TIMEOUT_S: Final = 5.0
 _UNKNOWN_ISSUER: Final = frozenset({18, 19, 20, 21})
@@ -26,7 +27,7 @@ class SiteCheck(NamedTuple):
 def check_site(site: Site, marker: str) -> SiteCheck:
     """Return the reason that a site doesn't serve this cluster's dashboard, if there is one. Blocks."""
     dns_hint = f"point the DNS record of {site.host} to this cluster's managers only"
-    tls, is_trusted = ssl.create_default_context(), True
+    tls, is_trusted = create_client_context(), True
     try:
         try:
             status, found = _request_page(site, tls)

@@ -28,6 +28,7 @@ from swarmbus.kit.runtime.elf_edits import add_library_path
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
+from swarmbus.operations.packages.downloads import create_tls_context
 
 MIRROR_VARIABLE: Final = "NODEJS_ORG_MIRROR"
 DEFAULT_MIRROR: Final = "https://nodejs.org/dist"
@@ -192,7 +193,7 @@ def _download_chunks(name: str) -> Iterator[bytes]:
     redacted_url = f"{re.sub(r'//[^/]*@', '//', mirror)}/{name}"
     size = 0
     try:
-        with urlopen(f"{mirror}/{name}", timeout=TIMEOUT_S) as response:  # noqa: S310 - the user chooses the mirror
+        with urlopen(f"{mirror}/{name}", timeout=TIMEOUT_S, context=create_tls_context()) as response:  # noqa: S310 - the user chooses the mirror
             while chunk := response.read(READ_BYTES):
                 if (size := size + len(chunk)) > DOWNLOAD_BYTES_MAX:
                     raise Unavailable(f"{redacted_url} is larger than {DOWNLOAD_BYTES_MAX >> 20} MiB")
