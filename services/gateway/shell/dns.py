@@ -66,8 +66,7 @@ class DnsServer:
             self._datagrams = None
         if self._server is not None:
             self._server.close()
-            for writer in list(self._streams):
-                writer.transport.abort()
+            self._server.abort_clients()
             await self._server.wait_closed()
             self._server = None
 

@@ -73,8 +73,7 @@ class HttpListener:
         """Stop listening and close all connections. Idempotent."""
         if self._server is not None:
             self._server.close()
-            for writer in list(self._readers):
-                writer.transport.abort()
+            self._server.abort_clients()
             await self._server.wait_closed()
             self._server = None
 
