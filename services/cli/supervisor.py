@@ -48,7 +48,7 @@ _EPILOG = f'You can also set each option as an environment variable {ENVIRONMENT
 
 RAFT_TOOL = "swarmbus.raft.tool"
 _GARBAGE_OBJECTS = 700
-"""Python's default garbage collection threshold, which commands raise while they import modules."""
+"""The supervisor's garbage collection threshold, which commands raise while they import modules."""
 
 
 class _Parser(CheckingParser):

@@ -146,19 +146,9 @@ class CommandParser(CheckingParser):
         raise UsageError(f"unknown flag {flag}", did_you_mean(flag, known) or f"see `{self.prog} --help`")
 
 
-class _HelpFormatter(argparse.HelpFormatter):
-    """Lists a flag as ``-u USER, --user USER`` on every Python. From 3.13 on, argparse omits the first value."""
-
-    def _format_action_invocation(self, action: argparse.Action) -> str:
-        if not action.option_strings or action.nargs == 0:
-            return super()._format_action_invocation(action)
-        value = self._format_args(action, self._get_default_metavar_for_optional(action))
-        return ", ".join(f"{flag} {value}" for flag in action.option_strings)
-
-
 def create_help_formatter(prog: str) -> argparse.HelpFormatter:
     """Return the help formatter that all commands use."""
-    return _HelpFormatter(prog, max_help_position=34, width=110)
+    return argparse.HelpFormatter(prog, max_help_position=34, width=110)
 
 
 def _simplify_error(message: str) -> str:

@@ -39,7 +39,7 @@ class _IgnoredFlagRule(NamedTuple):
 
 class CheckingParser(argparse.ArgumentParser):
     def __init__(self, **settings: Any) -> None:
-        super().__init__(**settings)
+        super().__init__(**{**settings, "color": False})  # Help pages have parts that argparse doesn't format.
         self.rules: list[_IgnoredFlagRule] = []
         self.clearable: set[str] = set()
         self.multivalued: set[str] = set()

@@ -150,3 +150,12 @@ def test_internal_command_is_hidden_but_accepted(group: str, name: str, capsys: 
     assert (swarmctl.main([group, "--help"]), swarmctl.main([group])) == (0, 2)
     assert name not in "".join(capsys.readouterr())
     assert swarmctl.main([group, name, "--help"]) == 0
+
+
+def test_help_is_plain_on_color_terminal(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    monkeypatch.setenv("PYTHON_COLORS", "1")
+    assert "\n  -f, --filter KEY=VALUE " in _print_help(capsys, "service", "ls")
+    with pytest.raises(SystemExit):
+        supervisor.build_argument_parser().parse_args(["up", "--help"])
+    assert "\x1b" not in capsys.readouterr().out

@@ -45,11 +45,8 @@ _TEXT = rb"[\x0e-\xff\x01-\t]*+"
 
 Some applications put other control characters in their cookies.
 """
-_HEADERS = rb"((?>(?:\r\n" + _TOKEN + rb":" + _TEXT + rb")*))"
-"""Matches a sequence of header lines.
-
-It uses an atomic group instead of ``*+``, because before Python 3.11.5, ``*+`` on a group matches less than it should.
-"""
+_HEADERS = rb"((?:\r\n" + _TOKEN + rb":" + _TEXT + rb")*+)"
+"""Matches a sequence of header lines."""
 _REQUEST_LINE = re.compile(rb"(" + _TOKEN + rb") ([!-~\x80-\xff]++) HTTP/(?=([0-9]\.[0-9])\r\n)")
 """Matches a request line. The match ends before the version."""
 _CONNECTION_AUTH = re.compile(rb"\r\n[Aa](?i:uthorization:[ \t]*+(?:ntlm|negotiate))")
@@ -66,11 +63,11 @@ It also matches other punctuation for ``-`` in their names, because CGI, WSGI, a
 """
 _KNOWN_RESPONSE_HEADERS = re.compile(rb"(?i)\r\n(?=[ckptu])(" + b"|".join(HOP_BY_HOP) + rb"):([^\r]*+)")
 """Matches the hop-by-hop headers of a response. The lookahead on the first letter only makes it faster."""
-_OTHERS = rb"(?>(?:\r\n(?!(?=[CKPTUckptu])(?i:" + b"|".join(HOP_BY_HOP) + rb"):)" + _TOKEN + rb":" + _TEXT + rb")*)"
+_OTHERS = rb"(?:\r\n(?!(?=[CKPTUckptu])(?i:" + b"|".join(HOP_BY_HOP) + rb"):)" + _TOKEN + rb":" + _TEXT + rb")*+"
 _SIMPLE_RESPONSE = re.compile(
     rb"HTTP/1\.1 (?!204|304)[2-5][0-9]{2} " + _TEXT + _OTHERS
     + rb"\r\n[Cc]ontent-[Ll]ength: ([0-9]{1,18}+)" + _OTHERS
-    + rb"(?>(?:\r\nConnection: keep-alive)?)" + _OTHERS + rb"\r\n\r\n"
+    + rb"(?:\r\nConnection: keep-alive)?+" + _OTHERS + rb"\r\n\r\n"
 )  # fmt: skip
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,16})[ \t]*+(?:;" + _TEXT + rb")?")
 _EMPTY_LINE = re.compile(rb"\n\r?\n")

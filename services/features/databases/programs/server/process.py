@@ -42,8 +42,6 @@ class ServerProcess:
             pass_fds=tuple(descriptors),
         )
         allow_interrupted_waits(self._process)
-        # In Python 3.11, a signal that interrupts Thread.join makes each later call return immediately. The
-        # interpreter would then exit while the thread writes, which aborts the process.
         self._log_ended = threading.Event()
         threading.Thread(target=self._forward_log, name="server log", daemon=True).start()
 
