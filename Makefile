@@ -80,7 +80,7 @@ format: $(READY) ## format the code and apply automatic lint fixes
 
 package: $(READY) ## build the wheel, the sdist, and a self-contained Debian package in dist/
 	@rm -rf dist && $(BIN)/python -m hatchling build -d dist >/dev/null
-	@PATH="$(CURDIR)/$(BIN):$$PATH" ./packaging/deb dist/*.whl dist
+	@./packaging/deb $(BIN)/python dist/*.whl dist
 
 clean: ## remove the virtual environment and caches
 	@rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache dist site
