@@ -40,6 +40,7 @@ reset_tzpath((*_tzpath.TZPATH, __import__("sys").base_prefix + "/lib/zoneinfo"))
 """Code for the modules that otherwise look for their data in a fixed installation directory."""
 DEFAULT_MINOR: Final = 15
 """Python 3.15 is preferred. It is a constant so that every computer selects the same version for an application."""
+_PRERELEASE: Final = re.compile(r"\.\d+(?:a|b|rc)\d")
 
 
 def _make_relocatable(prefix: Path) -> None:
@@ -63,7 +64,7 @@ _RECIPE: Final = CondaRecipe(
 
 def find_app_interpreter(request: RuntimeRequest, wanted: str) -> Interpreter | None:
     """Return the installed interpreter that satisfies a request in uv's format."""
-    if (found := find_interpreter(wanted)) is not None:
+    if (found := find_interpreter(wanted)) is not None and not _is_superseded(found, wanted):
         return found._replace(request=wanted)
     runtime = _select_for_host(wanted).find(request)
     return _describe_runtime(runtime, wanted) if runtime else None
@@ -72,9 +73,18 @@ def find_app_interpreter(request: RuntimeRequest, wanted: str) -> Interpreter | 
 def ensure_app_interpreter(request: RuntimeRequest, wanted: str) -> Interpreter:
     """Return an interpreter that satisfies a request, installing it if necessary. Raises Unavailable."""
     try:
-        return find_app_interpreter(request, wanted) or ensure_interpreter(wanted, retries=0)._replace(request=wanted)
+        found = find_app_interpreter(request, wanted) or ensure_interpreter(wanted, retries=0)._replace(request=wanted)
+        if _is_superseded(found, wanted):
+            raise UvFailed(f"uv has only the prerelease {found.name}")
     except UvFailed as error:
         return _describe_runtime(_select_for_host(wanted).install_as_fallback(request, _summarize(error)), wanted)
+    return found
+
+
+def _is_superseded(found: Interpreter, wanted: str) -> bool:
+    """Return whether uv selected a prerelease of a released version, as it does if it is older than that release."""
+    is_unrequested = bool(_PRERELEASE.search(found.name)) and not _PRERELEASE.search(wanted)
+    return is_unrequested and found.target.version[1] <= DEFAULT_MINOR
 
 
 def update_app_interpreter(request: RuntimeRequest, current: Interpreter) -> None:

@@ -462,7 +462,7 @@ def test_variable_replaces_unusable_nodejs_version(tmp_path: Path) -> None:
     request = create_build_request(tmp_path, package(engines={"node": "7.x"}), "npm start")
     with pytest.raises(InvalidArgument) as raised:
         prepare_node(request)
-    assert "swarmctl env set APP NODE_VERSION=22`" in raised.value.problems[0].hint
+    assert "swarmctl env set APP NODE_VERSION=26`" in raised.value.problems[0].hint
     assert "22.2.0" in prepare_node(replace(request, env={"NODE_VERSION": "22"})).summary
 
 

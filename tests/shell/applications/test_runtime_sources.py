@@ -28,7 +28,7 @@ from swarmbus.features.applications.builders.runtime_libraries import add_runtim
 from swarmbus.features.applications.builders.toolchain import Toolchain
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.runtime.elf_edits import add_library_path
-from swarmbus.operations.packages import build_tools, uv
+from swarmbus.operations.packages import build_tools, interpreters, uv
 from swarmbus.operations.packages.conda_archives import unpack_package
 from swarmbus.operations.packages.conda_runtimes import CondaRuntime, CondaSelection
 from swarmbus.operations.packages.interpreter_sources import (
@@ -130,6 +130,23 @@ def test_python_comes_from_uv_when_its_download_works(tmp_path: Path, monkeypatc
     update_app_interpreter(create_build_request(tmp_path, {}), found._replace(request=f">=3.{minor}"))
     installed = {each.resolve().name.split("-")[1] for each in (tmp_path / "interpreters").glob("cpython-*")}
     assert installed == {f"3.{minor}.{patch}", f"3.{minor}.{patch + 1}"}
+
+
+@pytest.mark.parametrize(
+    ("offered", "wanted", "is_used"),
+    [("3.15.0a5", "3.15", False), ("3.15.0rc1", "3.15.0rc1", True), ("3.19.0a1", "3.19", True)],
+)
+def test_outdated_uv_does_not_provide_prerelease_of_released_python(
+    tmp_path: Path, channel: Path, monkeypatch: pytest.MonkeyPatch, offered: str, wanted: str, is_used: bool
+) -> None:
+    script = f"#!/bin/sh\necho '{json.dumps([(3, int(offered[2:4]), 0), 'cpython', 'cpython-3'])}'"
+    publish(channel, NATIVE_ARCH, "python", "3.15.0", {"bin/python3": script})
+    (program := tmp_path / f"cpython-{offered}-linux-{NATIVE_ARCH}-gnu/bin/python3").parent.mkdir(parents=True)
+    program.write_text(script)
+    program.chmod(0o755)
+    monkeypatch.setattr(interpreters, "run_uv", lambda *_: str(program))
+    found = ensure_app_interpreter(create_build_request(tmp_path, {"app.py": ""}), wanted)
+    assert (found.program == program) == is_used
 
 
 @pytest.mark.parametrize(
