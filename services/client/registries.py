@@ -30,9 +30,10 @@ class Registries:
         result = await self.check(registry, auth, stack=stack)
         scope = parse_registry(registry), stack
         if result.problem and not force and any((each.registry, each.stack) == scope for each in await self.list()):
-            error = FailedPrecondition(f"cannot check the login against {scope[0]}: {result.problem}")
-            error.add_note("the stored login is unchanged; to replace it without a check, use --force")
-            raise error
+            raise FailedPrecondition(
+                f"cannot check the login against {scope[0]}: {result.problem}",
+                hint="the stored login is unchanged; to replace it without a check, use --force",
+            )
         await self.store(registry, auth, stack=stack)
         return result
 

@@ -25,7 +25,7 @@ from swarmbus.kit.bus.join_endpoint import fetch_join_info
 from swarmbus.kit.bus.node_key import derive_key_pair
 from swarmbus.kit.bus.ports import derive_node_ports, parse_address
 from swarmbus.kit.bus.reconnect import BackOff
-from swarmbus.kit.errors import Distrusted, InvalidArgument, SwarmError, Unauthenticated, Unavailable
+from swarmbus.kit.errors import Distrusted, InvalidArgument, SwarmError, Unauthenticated, Unavailable, get_hints
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.objects import ManagerPeer
@@ -124,7 +124,7 @@ class RemoteApi:
             "cannot reach any manager: " + ("; ".join(map(str, errors)) or "the credential lists no managers")
         )
         unavailable.is_answer = any(error.is_answer for error in errors)
-        for hint in dict.fromkeys(note for error in errors for note in getattr(error, "__notes__", ())):
+        for hint in dict.fromkeys(note for error in errors for note in get_hints(error)):
             unavailable.add_note(hint)
         return unavailable
 

@@ -108,13 +108,20 @@ class SwarmError(Exception):
     is_answer = False
     """Whether the error was received from another process."""
 
-    def __init__(self, message: str, details: Details = NO_DETAILS) -> None:
+    def __init__(self, message: str, details: Details = NO_DETAILS, *, hint: str = "") -> None:
         super().__init__(message)
         self.message = message
         self.details = details
+        if hint:
+            self.add_note(hint)
 
     def __str__(self) -> str:
         return self.message
+
+
+def get_hints(error: BaseException) -> list[str]:
+    """Return the notes of an error, which tell the user what to do about it."""
+    return getattr(error, "__notes__", [])
 
 
 UNKNOWN_FIELD: Final = "is unknown here"

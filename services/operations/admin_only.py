@@ -48,9 +48,10 @@ async def check_login_services(context: Context, stack: str, promoted: Iterable[
     """
     name = min((each for each in promoted if ("service", each.lower()) in admin_only.newly_trusted), default="")
     if name and (reason := await describe_operator_access(context, stack)):
-        error = FailedPrecondition(f"{name} cannot become the login service of an admin-only service: {reason}")
-        error.add_note(f"rename it in the stack file, or run `swarmctl service rm {name}`, and deploy again")
-        raise error
+        raise FailedPrecondition(
+            f"{name} cannot become the login service of an admin-only service: {reason}",
+            hint=f"rename it in the stack file, or run `swarmctl service rm {name}`, and deploy again",
+        )
 
 
 async def list_volume_warnings(context: Context, spec: ServiceSpec, old: ServiceSpec | None = None) -> list[str]:

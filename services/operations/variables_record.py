@@ -94,11 +94,10 @@ def add_settings(specs: Sequence[ServiceSpec], variables: AppVariables, admin_on
     unapproved = sorted(filter(None, map(describe_routing_entry, variables.unapproved)))
     if unapproved and routed != site and (privilege := admin_only.describe(site)):
         app = site.annotations.labels.get(STACK_LABEL, "")
-        error = PermissionDenied(
-            f"service {site.annotations.name} {privilege}, so only an admin can set its {', '.join(unapproved)}"
+        raise PermissionDenied(
+            f"service {site.annotations.name} {privilege}, so only an admin can set its {', '.join(unapproved)}",
+            hint=f"as an admin, review `swarmctl app info {app}`, and then repeat or revert that change",
         )
-        error.add_note(f"as an admin, review `swarmctl app info {app}`, and then repeat or revert that change")
-        raise error
     return [routed if each is site else each for each in specs]
 
 
@@ -191,9 +190,10 @@ def _parse_newest_record(records: Sequence[Config]) -> AppVariables:
     try:
         variables = msgspec.json.decode(record.spec.data, type=AppVariables)
     except msgspec.DecodeError as reason:
-        error = FailedPrecondition(f"config {record.name} does not contain valid variables: {reason}")
-        error.add_note(f"remove it with `swarmctl config rm {record.name}`, and then set the variables again")
-        raise error from None
+        raise FailedPrecondition(
+            f"config {record.name} does not contain valid variables: {reason}",
+            hint=f"remove it with `swarmctl config rm {record.name}`, and then set the variables again",
+        ) from None
     return variables.limit_trust(record.spec.annotations, record.number)
 
 

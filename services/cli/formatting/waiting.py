@@ -12,7 +12,7 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.kit.convergence.verdicts import describe_interrupted_wait
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError, get_hints
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.progress import Stage
@@ -84,4 +84,4 @@ def report_failure(output: CommandOutput, name: str, error: SwarmError) -> None:
         remedy = f"the cluster keeps trying; run `swarmctl why {name}` to see what the service is waiting for"
     else:
         remedy = f"run `swarmctl service ps {name}` to list its tasks, or `swarmctl why {name}` for a suggested fix"
-    output.print_error(str(error), [*getattr(error, "__notes__", ()), remedy])
+    output.print_error(str(error), [*get_hints(error), remedy])

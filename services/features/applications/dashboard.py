@@ -13,7 +13,7 @@ from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.environment import check_variables
 from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions
 from swarmbus.features.releases.interface.rollout import DeploymentObserver
-from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError
+from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, get_hints
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.workloads.app_variables import Changes
@@ -131,7 +131,7 @@ def _read_edits(body: JsonObjectReader) -> tuple[str, Changes]:
 def _error_response(error: SwarmError) -> web.Response:
     """Keep an error's own text and its notes, which Docker's format lacks. They state whether anything was stored."""
     status = 409 if isinstance(error, Conflict) else to_http_error(error)[0]
-    return json_response({"message": "\n".join((str(error), *getattr(error, "__notes__", ())))}, status=status)
+    return json_response({"message": "\n".join((str(error), *get_hints(error)))}, status=status)
 
 
 PART = WebPart(

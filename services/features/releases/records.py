@@ -452,6 +452,7 @@ def _get_deployed_task(spec: ServiceSpec) -> TaskSpec:
 
 def concurrent_change_error(name: str, done: str = "changed") -> Conflict:
     """Return the error for a service that changed after the plan was computed."""
-    conflict = Conflict(f"service {name!r} was {done} by another client after the plan was computed")
-    conflict.add_note("deploy again to compute a new plan")
-    return conflict
+    return Conflict(
+        f"service {name!r} was {done} by another client after the plan was computed",
+        hint="deploy again to compute a new plan",
+    )

@@ -13,6 +13,7 @@ from typing import Final, Literal
 import msgspec
 
 from swarmbus.kit import errors
+from swarmbus.kit.errors import get_hints
 from swarmbus.kit.model.extensions import OPERATIONS_KIND, ResourceSpec
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource
@@ -74,7 +75,7 @@ class StoredError(Value, frozen=True, kw_only=True):
 
     @classmethod
     def from_error(cls, error: errors.SwarmError) -> StoredError:
-        notes = tuple(map(limit_text, getattr(error, "__notes__", ())[-LINES_MAX:]))
+        notes = tuple(map(limit_text, get_hints(error)[-LINES_MAX:]))
         problems = tuple(each for each in error.details.problems[:LINES_MAX] if limit_text(str(each)) == str(each))
         return cls(code=error.code, message=limit_text(error.message), notes=notes, problems=problems)
 

@@ -30,16 +30,16 @@ def check_runtime_nodes(nodes: Iterable[Node], image: RuntimeImage, title: str, 
         each for each in described if normalize_architecture(each.description.platform.architecture) in image.runtimes
     ]
     if described and not matching:
-        error = FailedPrecondition(
+        raise FailedPrecondition(
             f"cannot run {title}: it is available only for {' and '.join(sorted(image.runtimes))}, and the nodes have "
-            f"{' and '.join(sorted(architectures))}"
+            f"{' and '.join(sorted(architectures))}",
+            hint=hint or "add a node with that architecture, or run a container image as an ordinary service",
         )
-        error.add_note(hint or "add a node with that architecture, or run a container image as an ordinary service")
-        raise error
     if matching and not any(has_capability(each, NodeCapability.RUNTIMES) for each in matching):
-        error = FailedPrecondition(f"cannot run {title}: no node can install runtimes")
-        error.add_note("a node needs the process driver and glibc; see `swarmctl node ls`")
-        raise error
+        raise FailedPrecondition(
+            f"cannot run {title}: no node can install runtimes",
+            hint="a node needs the process driver and glibc; see `swarmctl node ls`",
+        )
 
 
 async def upload_locked_image(

@@ -23,7 +23,7 @@ from enum import StrEnum
 from typing import Final
 
 from swarmbus.client.connection import IN_NAME_OF
-from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, SwarmError, get_hints
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.security.shared_pool import SharedPool
 from swarmbus.kit.model.security.users import UserRole
@@ -186,7 +186,7 @@ class BackgroundCommands:
                 state, result = CommandState.SUCCEEDED, await work(run)
         except SwarmError as error:
             state = CommandState.INTERRUPTED if is_transient(error) else CommandState.FAILED
-            result = "\n  hint: ".join((f"error: {error}", *getattr(error, "__notes__", ())))[:OUTPUT_BYTES_MAX]
+            result = "\n  hint: ".join((f"error: {error}", *get_hints(error)))[:OUTPUT_BYTES_MAX]
         except TimeoutError:
             result = f"the dashboard stopped waiting after {TIMEOUT_S / 3600:g} hours"
         except Exception as error:  # noqa: BLE001 - a bug in one command must not stop the server

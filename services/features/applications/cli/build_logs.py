@@ -25,8 +25,9 @@ async def show_build_log(context: Context, flags: argparse.Namespace) -> int:
     if not text and (found := [each for each in await releases.list(stack) if number in {None, each.number}]):
         text = await releases.read_build_log(stack, found[-1])
     if not text:
-        error = NotFound(f"stack {stack!r} has no build log{'' if number is None else f' for release {number}'}")
-        error.add_note(f"`swarmctl stack history {stack}` lists the releases; local Docker builds store no log")
-        raise error
+        raise NotFound(
+            f"stack {stack!r} has no build log{'' if number is None else f' for release {number}'}",
+            hint=f"`swarmctl stack history {stack}` lists the releases; local Docker builds store no log",
+        )
     context.output.print_lines(text.removesuffix("\n"))
     return 0

@@ -208,9 +208,10 @@ async def _print_variable(context: Context, flags: argparse.Namespace) -> None:
         raise PermissionDenied("viewers cannot read the values of variables")
     if (value := (await fetch_variables(context.client, app)).environment.get(flags.name)) is None:
         await fetch_app_processes(context, app)
-        error = NotFound(f"{format_variable_name(flags.name)} was not set with `swarmctl env set {app}`")
-        error.add_note(f"for the variables of databases and the stack file, run `swarmctl run {app} -- printenv`")
-        raise error
+        raise NotFound(
+            f"{format_variable_name(flags.name)} was not set with `swarmctl env set {app}`",
+            hint=f"for the variables of databases and the stack file, run `swarmctl run {app} -- printenv`",
+        )
     context.output.print_line(value if context.output.out.isatty() else SafeText(value))
 
 

@@ -17,9 +17,9 @@ async def _select_processes(context: Context, flags: argparse.Namespace) -> None
         if flags.since is not None:
             selected = [each for each in processes if not is_unscheduled_job(each.spec)] or processes
         elif not (selected := [each for each in processes if await list_running_tasks(context.client, each)]):
-            error = FailedPrecondition(f"application {app} has no running task")
-            error.add_note(f"`swarmctl app info {app}` shows its status")
-            raise error
+            raise FailedPrecondition(
+                f"application {app} has no running task", hint=f"`swarmctl app info {app}` shows its status"
+            )
         flags.refs += (each.id for each in selected)
 
 

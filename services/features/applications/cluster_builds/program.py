@@ -36,7 +36,7 @@ from swarmbus.features.applications.cluster_builds.source_archive import extract
 from swarmbus.features.applications.cluster_builds.task_cache import limit_task_cache
 from swarmbus.features.applications.core.build_hints import hints_for_app, retrying_with
 from swarmbus.features.releases.interface.values import mask_secrets
-from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
+from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable, get_hints
 from swarmbus.kit.model.workloads.build_tasks import CACHE_DIR
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import READ_BYTES
@@ -77,7 +77,7 @@ class _Channel:
             replace(x, path=mask(x.path), reason=mask(x.reason), value=mask(x.value), hint=mask(x.hint))
             for x in error.details.problems
         )
-        notes = tuple(map(mask, getattr(error, "__notes__", ())))
+        notes = tuple(map(mask, get_hints(error)))
         self.send(BuildFailure(error.code, mask(error.message), notes, problems, bool(error.details.retry_ms)))
 
 
@@ -116,9 +116,10 @@ def _read_job(stream: IO[bytes]) -> SourceJob | DockerfileJob:
     except msgspec.DecodeError:
         job = None
     if job is None or job.version > VERSION:
-        error = FailedPrecondition("the node has an earlier version, which cannot run this build")
-        error.add_note("run `swarmctl node upgrade`, or deploy with --build local")
-        raise error
+        raise FailedPrecondition(
+            "the node has an earlier version, which cannot run this build",
+            hint="run `swarmctl node upgrade`, or deploy with --build local",
+        )
     return job
 
 

@@ -11,7 +11,7 @@ from swarmbus.client.client import call_method
 from swarmbus.client.task_exec import ExecFailed, ExecSession
 from swarmbus.features.applications.cluster_builds import messages
 from swarmbus.features.applications.cluster_builds.messages import DURATION_S_MAX, BuildNeeds, BuildStatus
-from swarmbus.kit.errors import Details, FailedPrecondition, NotFound, SwarmError, Unavailable
+from swarmbus.kit.errors import Details, FailedPrecondition, NotFound, SwarmError, Unavailable, get_hints
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.ids import SystemIds
@@ -79,7 +79,7 @@ async def open_build(context: Context, needs: BuildNeeds) -> AsyncIterator[Clust
             elif not last.failure:
                 last = BuildStatus(failure=str(error), is_temporary=True)
             failure = _convert_failure(last, status.node_name)
-            failure.__notes__[:0] = getattr(error, "__notes__", ())
+            failure.__notes__[:0] = get_hints(error)
             raise failure from error
     finally:
         await _finish(context, ticket)

@@ -95,9 +95,10 @@ async def start_source_job(
         raise NoBuildNode("no node can build: the builders don't support the nodes' architecture") from error
     directory = await asyncio.to_thread(request.directory.resolve)
     if await asyncio.to_thread(find_workspace_root, directory) not in {None, directory}:
-        outside = NoBuildNode("no node can build: the project's uv workspace and lock file are outside its directory")
-        outside.add_note("deploy the workspace's top directory, or deploy with --build local")
-        raise outside
+        raise NoBuildNode(
+            "no node can build: the project's uv workspace and lock file are outside its directory",
+            hint="deploy the workspace's top directory, or deploy with --build local",
+        )
     env, _ = await select_variables(context, source, on_cluster=True)
     constraints = [set(each.task.placement.constraints) for each in source.owners]
     needs = BuildNeeds(

@@ -97,6 +97,7 @@ def _get_inputs(spec: ServiceSpec) -> object:
 
 
 def _build_mismatch_error(app: str, reason: str) -> FailedPrecondition:
-    error = FailedPrecondition(f"cannot promote to {app}: {reason}")
-    error.add_note(f"deploy this version from its directory, with `swarmctl deploy --name {app}`")
-    return error
+    return FailedPrecondition(
+        f"cannot promote to {app}: {reason}",
+        hint=f"deploy this version from its directory, with `swarmctl deploy --name {app}`",
+    )

@@ -35,7 +35,7 @@ from swarmbus.features.applications.workflows.source.directory_deploy import Che
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.features.releases.interface.stacks import AS_BEFORE, create_api_deployment
 from swarmbus.features.releases.interface.values import ReleasePlan, find_current_release
-from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, SwarmError
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, SwarmError, get_hints
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.transient import is_transient
@@ -143,7 +143,7 @@ async def open_commit(
     except SwarmError as error:
         problems = (Problem(**{k: hide_checkout(v) for k, v in asdict(x).items()}) for x in error.details.problems)
         error.message, error.details = hide_checkout(error.message), replace(error.details, problems=tuple(problems))
-        error.__notes__ = list(map(hide_checkout, getattr(error, "__notes__", ())))
+        error.__notes__ = list(map(hide_checkout, get_hints(error)))
         raise
 
 

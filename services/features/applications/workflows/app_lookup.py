@@ -165,6 +165,4 @@ def _inspect_directory(directory: Path) -> tuple[str, AppOrigin, bool]:
 
 
 def _build_choice_error(reason: str, app: str = "APP") -> FailedPrecondition:
-    error = FailedPrecondition(reason)
-    error.add_note(f"specify the application with --app {app}")
-    return error
+    return FailedPrecondition(reason, hint=f"specify the application with --app {app}")

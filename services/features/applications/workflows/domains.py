@@ -35,9 +35,9 @@ from swarmbus.operations.variables_record import AppVariables, fetch_variables, 
 async def fetch_site(context: Context, app: str) -> Service:
     """Return the process that visitors use. Raises NotFound or FailedPrecondition."""
     if (site := find_site_service(await fetch_app_processes(context, app))) is None:
-        error = FailedPrecondition(f"application {app} has no process that publishes a port")
-        error.add_note("add a web process, and deploy again")
-        raise error
+        raise FailedPrecondition(
+            f"application {app} has no process that publishes a port", hint="add a web process, and deploy again"
+        )
     return site
 
 
@@ -48,9 +48,10 @@ async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str]) ->
     new = {*hosts} - _list_hosts(site.spec)
     for other in await context.client.services.list():
         if taken := new & _list_hosts(other.spec):
-            error = FailedPrecondition(f"cannot add {min(taken)} to {app}: service {other.name} already serves it")
-            error.add_note("remove it there first, or choose another name")
-            raise error
+            raise FailedPrecondition(
+                f"cannot add {min(taken)} to {app}: service {other.name} already serves it",
+                hint="remove it there first, or choose another name",
+            )
     routed, note = with_domains(site.spec, hosts), context.output.print_to_stderr
     if get_acme_hosts_by_secret(routed):
         await _check_acme_server(context)
@@ -95,9 +96,10 @@ async def set_maintenance(deployment: Deployment, app: str, on: bool) -> bool:
     source = f"app maintenance {'on' if on else 'off'}"
     is_changed = await change_settings(deployment, app, source, {MAINTENANCE_KEY: "" if on else None})
     if not on and is_in_maintenance(without_domains(site.spec)):
-        error = FailedPrecondition(f"{app} is still in maintenance mode, because {site.name} has that port option")
-        error.add_note("remove the option or label `maintenance` from the service and its stack file")
-        raise error
+        raise FailedPrecondition(
+            f"{app} is still in maintenance mode, because {site.name} has that port option",
+            hint="remove the option or label `maintenance` from the service and its stack file",
+        )
     return is_changed
 
 
@@ -121,9 +123,10 @@ async def _check_acme_server(context: Context) -> None:
         return
     if cluster.acme_account is not None or ACME_DISABLED_LABEL in cluster.spec.annotations.labels:
         command = f"`swarmctl cluster update --acme-directory {LETS_ENCRYPT}`"
-        error = FailedPrecondition("cannot order a certificate: an admin has turned off automatic certificates")
-        error.add_note(f"an admin can select Let's Encrypt with {command}, which accepts {terms}")
-        raise error
+        raise FailedPrecondition(
+            "cannot order a certificate: an admin has turned off automatic certificates",
+            hint=f"an admin can select Let's Encrypt with {command}, which accepts {terms}",
+        )
     context.output.print_to_stderr(f"using Let's Encrypt for the cluster's certificates, which accepts {terms}")
 
 

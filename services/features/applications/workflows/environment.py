@@ -195,9 +195,10 @@ async def _check_name_is_app(context: Context, app: str) -> None:
     """Reject a name that has no processes because it is the name of a service, or of a stack that only runs images."""
     for service in await context.client.services.list():
         if service.name == app and is_app_process(service.spec):
-            error = FailedPrecondition(f"{app} is a service, but variables belong to its whole application")
-            error.add_note("`swarmctl stack ls` lists the applications")
-            raise error
+            raise FailedPrecondition(
+                f"{app} is a service, but variables belong to its whole application",
+                hint="`swarmctl stack ls` lists the applications",
+            )
         if service.name == app:
             context.output.print_to_stderr(
                 f"warning: service {app} is not an application and is unchanged; use `swarmctl service update --env-add`"

@@ -70,9 +70,10 @@ async def plan_one_off_task(context: Context, app: str, source: Service) -> Serv
 def choose_source_service(app: str, services: Sequence[Service], process: str) -> Service:
     """Return the service that a one-off task is copied from: the named one, or else preferably the web process."""
     if not services:
-        missing = NotFound(f"application {app!r} not found in the cluster")
-        missing.add_note("`swarmctl app ls` lists the applications; to run an image, use `swarmctl service create`")
-        raise missing
+        raise NotFound(
+            f"application {app!r} not found in the cluster",
+            hint="`swarmctl app ls` lists the applications; to run an image, use `swarmctl service create`",
+        )
     if process:
         candidates = [each for each in services if each.name in {process, f"{app}_{process}"}]
     else:

@@ -31,9 +31,10 @@ async def promote_app(deployment: Deployment, source: str, target: str) -> None:
         raise InvalidArgument.at("--to", "must be another application than the one that has the build", target)
     existing = await list_stack_services(context, target)
     if not (current := {x.name.removeprefix(f"{target}_"): x.spec for x in existing if is_app_process(x.spec)}):
-        error = FailedPrecondition(f"cannot promote to {target}: it isn't deployed, or you have no access to it")
-        error.add_note(f"deploy it once from its directory, with `swarmctl deploy --name {target}`")
-        raise error
+        raise FailedPrecondition(
+            f"cannot promote to {target}: it isn't deployed, or you have no access to it",
+            hint=f"deploy it once from its directory, with `swarmctl deploy --name {target}`",
+        )
     await check_not_deploying(context, target)
     build, release, is_trusted = await _fetch_build(context, source, target, current)
     # A command from the variable belongs to its application, and not to the build.
@@ -51,11 +52,10 @@ async def promote_app(deployment: Deployment, source: str, target: str) -> None:
     admin_only = await fetch_admin_only(context, specs)
     for spec in specs:
         if (privilege := admin_only.describe(spec)) and not is_trusted:
-            denial = PermissionDenied(
-                f"cannot promote {source}: operators can change its build, and {spec.annotations.name} {privilege}"
+            raise PermissionDenied(
+                f"cannot promote {source}: operators can change its build, and {spec.annotations.name} {privilege}",
+                hint=f"as an admin, run `swarmctl app share {target}`, or deploy {target} from its directory",
             )
-            denial.add_note(f"as an admin, run `swarmctl app share {target}`, or deploy {target} from its directory")
-            raise denial
     context.output.print_to_stderr(f"{target}: {release.source}")
     copies: dict[str, str] = {}
     await release_build(
@@ -117,9 +117,9 @@ def _get_digest(image: str) -> str:
 
 
 def _build_source_error(app: str, reason: str) -> FailedPrecondition:
-    error = FailedPrecondition(f"cannot promote {app}: {reason}")
-    error.add_note(f"review `swarmctl stack history {app}`, and deploy {app} again")
-    return error
+    return FailedPrecondition(
+        f"cannot promote {app}: {reason}", hint=f"review `swarmctl stack history {app}`, and deploy {app} again"
+    )
 
 
 async def _runs_release_variable(context: Context, app: str, processes: Processes) -> bool:

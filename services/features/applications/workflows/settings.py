@@ -92,9 +92,10 @@ def _with_size(spec: ServiceSpec, size: ServiceSize) -> ServiceSpec:
         return with_replica_range(spec, *size.bounds)
     if size.bounds is not None or spec.autoscale is None:
         low, high = size.bounds or (1, 4)
-        error = FailedPrecondition(f"cannot autoscale {name}: it has no target")
-        error.add_note(f"set one with `swarmctl service update --replicas {low}..{high} --target requests=20 {name}`")
-        raise error
+        raise FailedPrecondition(
+            f"cannot autoscale {name}: it has no target",
+            hint=f"set one with `swarmctl service update --replicas {low}..{high} --target requests=20 {name}`",
+        )
     return with_replica_range(spec, spec.autoscale.min_replicas, spec.autoscale.max_replicas)
 
 
@@ -122,9 +123,9 @@ async def _select_processes(context: Context, app: str, types: Collection[str]) 
     lasting = await list_lasting_processes(context, app)
     known = {x.name.removeprefix(f"{app}_"): x for x in lasting if isinstance(x.spec.mode, Replicated | Global)}
     if not known:
-        error = NotFound(f"application {app!r} is not deployed, or has only jobs")
-        error.add_note("`swarmctl app ls` lists the applications")
-        raise error
+        raise NotFound(
+            f"application {app!r} is not deployed, or has only jobs", hint="`swarmctl app ls` lists the applications"
+        )
     if unknown := [name for name in types if name not in known]:
         raise NotFound(f"{app} has no long-running process {unknown[0]!r}; available processes: {', '.join(known)}")
     return [known[name] for name in types or known]
@@ -134,6 +135,7 @@ async def check_not_deploying(context: Context, app: str) -> None:
     """Raise Conflict during a deployment, whose remaining steps or rollback a changed service would stop."""
     for each in await context.client.releases.list(app):
         if not each.is_partial and each.state in {ReleaseState.DEPLOYING, ReleaseState.ROLLING_BACK}:
-            error = Conflict(f"release {each.number} of {app} is in progress, so nothing was changed")
-            error.add_note(f"try again when `swarmctl stack history {app}` shows its outcome")
-            raise error
+            raise Conflict(
+                f"release {each.number} of {app} is in progress, so nothing was changed",
+                hint=f"try again when `swarmctl stack history {app}` shows its outcome",
+            )

@@ -132,11 +132,10 @@ async def _plan_specs(
 
 def _reject_obstacles(app: str, obstacles: Sequence[str]) -> None:
     if obstacles:
-        error = FailedPrecondition(f"cannot share {app}: {'; '.join(obstacles)}")
-        error.add_note(
-            f"nothing was changed; deploy {app} without these settings, and run {format_share_command(app)} again"
+        raise FailedPrecondition(
+            f"cannot share {app}: {'; '.join(obstacles)}",
+            hint=f"nothing was changed; deploy {app} without these settings, and run {format_share_command(app)} again",
         )
-        raise error
 
 
 async def _check_current_nodes(context: Context, app: str, services: Sequence[Service], state: StoreState) -> None:
@@ -148,11 +147,10 @@ async def _check_current_nodes(context: Context, app: str, services: Sequence[Se
             continue
         for task in await context.client.services.tasks(service.id):
             if task.node_id in unable and task.status.state is TaskState.RUNNING:
-                error = FailedPrecondition(
-                    f"cannot share {app}: {service.name} is placed on {unable[task.node_id]}, which cannot confine it"
+                raise FailedPrecondition(
+                    f"cannot share {app}: {service.name} is placed on {unable[task.node_id]}, which cannot confine it",
+                    hint=f"{CONFINEMENT_REQUIREMENTS}; `supervisor doctor` on a node shows what it lacks",
                 )
-                error.add_note(f"{CONFINEMENT_REQUIREMENTS}; `supervisor doctor` on a node shows what it lacks")
-                raise error
 
 
 async def _wait_for_old_tasks(context: Context, versions: Mapping[ServiceId, int]) -> None:
@@ -172,6 +170,7 @@ async def _check_outcome(context: Context, app: str, services: Sequence[Service]
     protection = Protection(await _fetch_state(context))
     for service in services:
         if reason := protection.get_reason("service", service.name):
-            error = FailedPrecondition(f"{app} is running, but is not shared, because {service.name} still {reason}")
-            error.add_note(f"remove the cause, and run {format_share_command(app)} again")
-            raise error
+            raise FailedPrecondition(
+                f"{app} is running, but is not shared, because {service.name} still {reason}",
+                hint=f"remove the cause, and run {format_share_command(app)} again",
+            )

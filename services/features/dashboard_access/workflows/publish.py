@@ -72,9 +72,10 @@ async def publish_dashboard(
     existing = next(iter(list_dashboard_services(services)), None)
     current = None if existing is None else read_site(existing.spec)
     if current is not None and (current.host, current.port) != (site.host, site.port):
-        error = FailedPrecondition(f"the dashboard is already published at {current.url}")
-        error.add_note("run `swarmctl dashboard unpublish` first, which signs everyone out")
-        raise error
+        raise FailedPrecondition(
+            f"the dashboard is already published at {current.url}",
+            hint="run `swarmctl dashboard unpublish` first, which signs everyone out",
+        )
     if site.is_automatic:
         site = site._replace(secret=current.secret if current and current.is_automatic else _generate_secret_name())
     others = _list_other_services(services)
@@ -140,29 +141,30 @@ def _with_acme_server(spec: ClusterSpec, acme: AcmeConfig) -> ClusterSpec:
 
 def _check_routes(site: Site, spec: ServiceSpec, others: Sequence[Service]) -> None:
     if conflict := find_route_conflict(spec, others):
-        error = FailedPrecondition(f"cannot publish the dashboard at {site.host}: {conflict}")
-        error.add_note("the dashboard needs a hostname of its own: choose another, or change that service's port")
-        raise error
+        raise FailedPrecondition(
+            f"cannot publish the dashboard at {site.host}: {conflict}",
+            hint="the dashboard needs a hostname of its own: choose another, or change that service's port",
+        )
 
 
 async def _check_catch_alls(context: Context, site: Site, others: Sequence[Service]) -> None:
     specs = [each.spec for each in others if has_catch_all(each.spec, site)]
     admin_only = await fetch_admin_only(context, specs)
     if name := next((each.annotations.name for each in specs if not admin_only.describe(each)), ""):
-        error = FailedPrecondition(
+        raise FailedPrecondition(
             f"service {name} serves every hostname, so it could have obtained a certificate for {site.host}, or left "
-            "scripts in browsers that read sign-in links"
+            "scripts in browsers that read sign-in links",
+            hint="if you trust everyone who can change that service, add --allow-catch-all",
         )
-        error.add_note("if you trust everyone who can change that service, add --allow-catch-all")
-        raise error
 
 
 async def _check_name_avoids_workers(context: Context, site: Site) -> None:
     addresses = await asyncio.to_thread(resolve_addresses, site.host)
     if worker := find_worker_at(addresses, await context.client.nodes.list()):
-        error = FailedPrecondition(f"{site.host} resolves to the worker {worker.name}, which could impersonate it")
-        error.add_note(f"point the DNS record of {site.host} to managers only")
-        raise error
+        raise FailedPrecondition(
+            f"{site.host} resolves to the worker {worker.name}, which could impersonate it",
+            hint=f"point the DNS record of {site.host} to managers only",
+        )
 
 
 async def _check_key_is_private(context: Context, site: Site, others: Sequence[Service]) -> None:
@@ -203,9 +205,10 @@ async def _wait_until_served(context: Context, service: Service, site: Site, mar
         async with asyncio.timeout(max(deadline - clock.monotonic(), PAGE_TIMEOUT_S)):
             await context.client.services.wait(service.id, stable_s=POLL_INTERVAL_S)
     except TimeoutError:
-        error = DeadlineExceeded("the dashboard does not run on every manager yet")
-        error.add_note(f"every manager must run this version; for details, run `swarmctl why {service.name}`")
-        raise error from None
+        raise DeadlineExceeded(
+            "the dashboard does not run on every manager yet",
+            hint=f"every manager must run this version; for details, run `swarmctl why {service.name}`",
+        ) from None
     deadline = clock.monotonic() + min(timeout_s, PAGE_TIMEOUT_S)
     while (check := await asyncio.to_thread(check_site, site, marker)).problem:
         if clock.monotonic() >= deadline:
@@ -229,9 +232,10 @@ async def _wait_for_certificate(context: Context, site: Site, deadline: float) -
         left_s = deadline - context.clock.monotonic()
         if left_s <= 0 or (problem and orders[0].not_before - now > left_s):
             reason = problem or "the ACME server has not issued it yet"
-            error = FailedPrecondition(f"there is no certificate for {site.host}: {reason}")
-            error.add_note(f"point the DNS record of {site.host} to managers only, and open their ports 80 and 443")
-            raise error
+            raise FailedPrecondition(
+                f"there is no certificate for {site.host}: {reason}",
+                hint=f"point the DNS record of {site.host} to managers only, and open their ports 80 and 443",
+            )
         await asyncio.sleep(POLL_INTERVAL_S)
 
 

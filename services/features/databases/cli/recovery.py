@@ -292,9 +292,10 @@ async def _import(context: Context, flags: argparse.Namespace) -> None:
     result = await import_database(context, flags.name, source, locale=flags.locale or "", options=options)
     context.output.print_warnings(result.warnings)
     if not result.tables:
-        error = FailedPrecondition(f"the source has no tables, so {flags.name} has none either")
-        error.add_note("check that the source names the right database; for a service, use --source-database")
-        raise error
+        raise FailedPrecondition(
+            f"the source has no tables, so {flags.name} has none either",
+            hint="check that the source names the right database; for a service, use --source-database",
+        )
     context.output.table(("TABLE", "ROWS"), [(each.name, str(each.rows)) for each in result.tables])
     rows = format_count(sum(each.rows for each in result.tables), "row")
     context.output.print_line(

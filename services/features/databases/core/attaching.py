@@ -175,9 +175,10 @@ def set_attachments(
     for each in wanted:
         parse_prefix(each.prefix, f"the prefix of database {each.name}")  # An operator may have stored any text.
         if (other := by_prefix.setdefault(each.prefix, each)).name != each.name:
-            error = FailedPrecondition(f"{name} would get {each.prefix}_URL from both {other.name} and {each.name}")
-            error.add_note("detach one of them, or give it another prefix: `--as PREFIX`, or `as:` in x-database")
-            raise error
+            raise FailedPrecondition(
+                f"{name} would get {each.prefix}_URL from both {other.name} and {each.name}",
+                hint="detach one of them, or give it another prefix: `--as PREFIX`, or `as:` in x-database",
+            )
         by_prefix[each.prefix] = replace(other, templates=dict(sorted((other.templates | each.templates).items())))
         check_templates(by_prefix[each.prefix].templates)
     spec = without_attachments(spec)
@@ -254,11 +255,10 @@ def _needs_network(spec: ServiceSpec) -> bool:
     task = spec.task
     mode = task.driver_options.get("network", "")
     if mode not in {"", "host"}:
-        error = FailedPrecondition(
-            f"{spec.annotations.name} cannot reach a database, because its network mode is {mode}"
+        raise FailedPrecondition(
+            f"{spec.annotations.name} cannot reach a database, because its network mode is {mode}",
+            hint="remove its network mode",
         )
-        error.add_note("remove its network mode")
-        raise error
     return bool(task.networks) or (task.driver not in WITHOUT_ENGINE and not mode)
 
 

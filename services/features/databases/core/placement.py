@@ -94,6 +94,4 @@ def _join_names(nodes: Sequence[Node], separator: str) -> str:
 
 
 def _build_error(database: Database, reason: str, hint: str) -> FailedPrecondition:
-    error = FailedPrecondition(f"database {database.name} cannot be highly available: {reason}")
-    error.add_note(hint)
-    return error
+    return FailedPrecondition(f"database {database.name} cannot be highly available: {reason}", hint=hint)

@@ -99,9 +99,10 @@ def has_switched(service: Service, tasks: Iterable[Task], name: str, password_id
     """Return whether a client's tasks all have this password. Raises FailedPrecondition if that needs a user's action."""
     is_paused = is_update_held(service) and get_canary_status(service) is None
     if is_paused or (get_password_id(service.spec, name) != password_id and not is_being_updated(service)):
-        error = FailedPrecondition(f"service {service.name} has an unfinished update, so it can need the old password")
-        error.add_note(f"run `swarmctl why {service.name}`")
-        raise error
+        raise FailedPrecondition(
+            f"service {service.name} has an unfinished update, so it can need the old password",
+            hint=f"run `swarmctl why {service.name}`",
+        )
     is_job = not isinstance(service.spec.mode, Replicated | Global)
     old = (each for each in tasks if each.spec_version != service.spec_version and not each.status.state.terminal)
     return not (is_being_updated(service) or any(is_job or each.desired_state > TaskState.RUNNING for each in old))

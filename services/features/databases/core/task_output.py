@@ -57,6 +57,7 @@ def parse_restored_time(output: bytes, service: str) -> float | None:
 
 
 def _build_error(service: str) -> FailedPrecondition:
-    error = FailedPrecondition(f"the task of {service} returned malformed output")
-    error.add_note(f"check whether its service was changed: see `swarmctl history {service}`")
-    return error
+    return FailedPrecondition(
+        f"the task of {service} returned malformed output",
+        hint=f"check whether its service was changed: see `swarmctl history {service}`",
+    )

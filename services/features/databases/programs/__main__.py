@@ -16,7 +16,7 @@ if __name__ == "__main__":
     sys.modules.update(dict.fromkeys(("typing_extensions", "bz2", "lzma")))  # type: ignore[arg-type]  # None blocks an import
 
 from swarmbus.features.databases.task_contract import UNRECOVERABLE_EXIT_CODE, Program
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, SwarmError, get_hints
 
 _SERVER: Final = "swarmbus.features.databases.programs.server.entry_points"
 _ARCHIVER: Final = "swarmbus.features.databases.programs.archive.entry_points"
@@ -35,7 +35,7 @@ def main(arguments: list[str]) -> int:
         run: Callable[[list[str]], int] = getattr(module, f"run_{program.name.lower()}")
         return run(arguments[1:])
     except (SwarmError, OSError) as error:
-        text = "; ".join((str(error), *getattr(error, "__notes__", ())))
+        text = "; ".join((str(error), *get_hints(error)))
         print(f"error: {' '.join(text.split())}", file=sys.stderr)
         return UNRECOVERABLE_EXIT_CODE if isinstance(error, _UNRECOVERABLE) else 1
     except KeyboardInterrupt:

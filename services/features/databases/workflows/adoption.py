@@ -121,11 +121,10 @@ async def _check_not_member(context: Context, volume: str, name: str) -> None:
     first = definitions.get_first_member_volume(volume) or volume
     for other in definitions.list_former_member_volumes(Instance(major_version=0, data_volume=first)):
         if await list_volume_copies(context, VolumeKey(engine="", name=other)):
-            error = FailedPrecondition(
-                f"cannot adopt volume {volume}: it belongs to a highly available database, and {other} is a standby's"
+            raise FailedPrecondition(
+                f"cannot adopt volume {volume}: it belongs to a highly available database, and {other} is a standby's",
+                hint=f"restore a remote copy instead: `swarmctl db restore NAME --as {name} --from LOCATION`",
             )
-            error.add_note(f"restore a remote copy instead: `swarmctl db restore NAME --as {name} --from LOCATION`")
-            raise error
 
 
 async def _claim_volumes(context: Context, new: Database) -> None:

@@ -165,9 +165,10 @@ async def detach_database(context: Context, name: str, app: str, *, deployment: 
 async def check_not_preview(context: Context, stack: str, name: str) -> None:
     """Raise FailedPrecondition if a stack can't get the permanent database with this name."""
     if stack in await list_stack_expiries(context):
-        error = FailedPrecondition(f"{stack} is a preview, so it never gets the permanent database {name}")
-        error.add_note("attach the database to the original, and deploy the preview again to give it an empty one")
-        raise error
+        raise FailedPrecondition(
+            f"{stack} is a preview, so it never gets the permanent database {name}",
+            hint="attach the database to the original, and deploy the preview again to give it an empty one",
+        )
 
 
 async def fetch_catalog(context: Context) -> Catalog:
@@ -186,13 +187,15 @@ def select_requests(variables: AppVariables) -> list[AttachmentRequest]:
 
 def check_running(database: Database) -> None:
     if database.unfinished is not None:
-        error = FailedPrecondition(f"database {database.name} is part of an unfinished {database.unfinished.operation}")
-        error.add_note("`swarmctl db ls` shows its progress, or how to finish it")
-        raise error
+        raise FailedPrecondition(
+            f"database {database.name} is part of an unfinished {database.unfinished.operation}",
+            hint="`swarmctl db ls` shows its progress, or how to finish it",
+        )
     if database.is_stopped:
-        error = FailedPrecondition(f"database {database.name} is stopped, so no service can use it")
-        error.add_note(f"run `swarmctl db start {database.name}` first")
-        raise error
+        raise FailedPrecondition(
+            f"database {database.name} is stopped, so no service can use it",
+            hint=f"run `swarmctl db start {database.name}` first",
+        )
 
 
 async def _change_requests(
@@ -263,9 +266,10 @@ async def _check_new_request(
             f"stack {stack} has only database servers: name the service to attach {request.name} to"
         )
     if not is_admin and (await fetch_catalog(context)).databases[request.name].stack != stack:
-        error = FailedPrecondition(f"{stack} is not deployed, and database {request.name} does not belong to it")
-        error.add_note("deploy the application first, or ask an admin to attach the database")
-        raise error
+        raise FailedPrecondition(
+            f"{stack} is not deployed, and database {request.name} does not belong to it",
+            hint="deploy the application first, or ask an admin to attach the database",
+        )
 
 
 async def _plan_specs(
@@ -330,8 +334,9 @@ def _choose_prefix(database: Database, wanted: str, links: Sequence[Attachment],
     """Return the prefix for a database next to existing attachments, none of which it replaces."""
     taken = {each.prefix: each.name for each in links if each.name != database.name}
     if wanted in taken:
-        error = FailedPrecondition(f"{wanted}_URL is already the URL of database {taken[wanted]}")
-        error.add_note("detach that database first, or choose another prefix with --as")
-        raise error
+        raise FailedPrecondition(
+            f"{wanted}_URL is already the URL of database {taken[wanted]}",
+            hint="detach that database first, or choose another prefix with --as",
+        )
     had = (each.prefix for each in links if each.name == database.name and each.prefix not in taken)
     return wanted or next(had, "") or choose_prefix(database.engine, database.name.removeprefix(f"{stack}_"), taken)

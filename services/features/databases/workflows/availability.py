@@ -67,15 +67,17 @@ async def check_conversion(context: Context, database: Database) -> None:
     if database.is_stopped and not database.is_stopped_to_convert:
         raise FailedPrecondition(f"database {name} is stopped: run `swarmctl db start {name} --detach` first")
     if database.unfinished is not None:
-        error = FailedPrecondition(f"database {name} is part of an unfinished {database.unfinished.operation}")
-        error.add_note("`swarmctl db ls` shows how to finish it")
-        raise error
+        raise FailedPrecondition(
+            f"database {name} is part of an unfinished {database.unfinished.operation}",
+            hint="`swarmctl db ls` shows how to finish it",
+        )
     if not database.instance.generation:
         check_high_availability(await context.list_nodes(), database, await fetch_architectures(context, database))
     elif outage := await lifecycle.describe_member_outage(context, database.instance.data_volume):
-        error = FailedPrecondition(f"database {name} can become single only on its first member, but {outage}")
-        error.add_note(f"try again when that member has returned or has been replaced: see `swarmctl why {name}`")
-        raise error
+        raise FailedPrecondition(
+            f"database {name} can become single only on its first member, but {outage}",
+            hint=f"try again when that member has returned or has been replaced: see `swarmctl why {name}`",
+        )
 
 
 async def _add_members(context: Context, database: Database, base: Database) -> Database:
@@ -110,11 +112,10 @@ async def _pin_earlier_members(context: Context, database: Database) -> None:
     volumes = definitions.list_member_volumes(database.instance)
     found = [each for each in volumes if await lifecycle.pin_existing_copy(context, each)]
     if len(found) < 2 and await _inspect_first_volume(context, database, Program.DESCRIBE_SEED) != "true":
-        error = FailedPrecondition(
-            f"database {database.name} needs volume {' or '.join(volumes[1:])} to elect a primary"
+        raise FailedPrecondition(
+            f"database {database.name} needs volume {' or '.join(volumes[1:])} to elect a primary",
+            hint=f"bring back a node that has one, or run `swarmctl db restore {database.name} --as NEW_NAME`",
         )
-        error.add_note(f"bring back a node that has one, or run `swarmctl db restore {database.name} --as NEW_NAME`")
-        raise error
 
 
 async def _inspect_first_volume(context: Context, database: Database, program: Program) -> str:
@@ -227,9 +228,10 @@ async def switch_over(context: Context, name: str, node: str | None = None) -> s
         node_id, members = (await context.client.nodes.get(node)).id, await lifecycle.list_members(context, database)
         if not (slot := next((each.slot for each in members if each.node_id == node_id), 0)):
             names = sorted(get_node_display_name(each.node_id, nodes) for each in members if each.node_id)
-            error = FailedPrecondition(f"cannot switch over {name} to {node}: that node has no healthy member")
-            error.add_note(f"the healthy members are on {', '.join(names)}")
-            raise error
+            raise FailedPrecondition(
+                f"cannot switch over {name} to {node}: that node has no healthy member",
+                hint=f"the healthy members are on {', '.join(names)}",
+            )
     primary = await _switch_to(context, database, slot)
     assert primary.node_id is not None, "a running task has a node"
     return get_node_display_name(primary.node_id, nodes)

@@ -66,9 +66,7 @@ async def update_locks(
                 "--constraint node.platform.arch==ARCHITECTURE, and run REINDEX after a restore on another"
             )
     if missing:
-        failure = FailedPrecondition(f"the channel lacks packages of {', '.join(missing)}")
-        failure.add_note(CONDA_HINT)
-        raise failure
+        raise FailedPrecondition(f"the channel lacks packages of {', '.join(missing)}", hint=CONDA_HINT)
 
 
 async def reset_locks(

@@ -102,9 +102,7 @@ async def get_database(context: Context, name: str) -> Database:
     """Return a database by its exact name. Raises NotFound, or FailedPrecondition if the service is something else."""
     server = await find_service(context.client, name)
     if server is None:
-        error = NotFound(f"database {name!r} not found")
-        error.add_note("run `swarmctl db ls` to list the databases")
-        raise error
+        raise NotFound(f"database {name!r} not found", hint="run `swarmctl db ls` to list the databases")
     return _parse_server(server)
 
 
@@ -212,9 +210,10 @@ async def new_database(
     if stack and (source is None or source.stack != stack):
         confine = confine or any(get_stack_name(each) == stack and is_confined(each.spec.task) for each in services)
     if confine and not any(has_capability(each, NodeCapability.CONFINEMENT) for each in nodes):
-        error = FailedPrecondition(f"cannot create database {name}: it must be confined, and no node can do that")
-        error.add_note(f"{CONFINEMENT_REQUIREMENTS}; `supervisor doctor` on a node shows what it lacks")
-        raise error
+        raise FailedPrecondition(
+            f"cannot create database {name}: it must be confined, and no node can do that",
+            hint=f"{CONFINEMENT_REQUIREMENTS}; `supervisor doctor` on a node shows what it lacks",
+        )
     return Database(
         name=name,
         engine=engine,
@@ -416,9 +415,10 @@ async def _ensure_network(context: Context, database: Database, server: Service 
         raise _build_adoption_error("network", found, database)
     # The leader has checked the alias only against the names on the server's current networks.
     if server is not None and database.declared_as and not is_used:
-        error = FailedPrecondition(f"service {server.name} has left the network {found.name}")
-        error.add_note(f"undo that change: see `swarmctl history {server.name}`")
-        raise error
+        raise FailedPrecondition(
+            f"service {server.name} has left the network {found.name}",
+            hint=f"undo that change: see `swarmctl history {server.name}`",
+        )
     return found
 
 
@@ -427,9 +427,10 @@ def _build_adoption_error(noun: str, found: Secret | Network, database: Database
         return AlreadyExists(
             f"{noun} {found.name} exists, and is not part of database {database.name}: choose another name"
         )
-    error = AlreadyExists(f"{noun} {found.name} exists, and an operator may have created or changed it")
-    error.add_note(f"run `swarmctl {noun} rm {found.name}`, or choose another name")
-    return error
+    return AlreadyExists(
+        f"{noun} {found.name} exists, and an operator may have created or changed it",
+        hint=f"run `swarmctl {noun} rm {found.name}`, or choose another name",
+    )
 
 
 async def can_continue(context: Context, database: Database) -> bool:
@@ -689,9 +690,9 @@ async def _raise_if_failed(
         if is_current and task.status.exit_code == UNRECOVERABLE_EXIT_CODE:
             lines = await client.last_log_lines(task.id, _LOG_LINES)
             cause = f": {lines[-1].removeprefix('error: ')}" if lines else ""
-            error = FailedPrecondition(f"{progress.name} cannot start{cause}")
-            error.add_note(f"full logs: `swarmctl logs {progress.name}`")
-            raise error
+            raise FailedPrecondition(
+                f"{progress.name} cannot start{cause}", hint=f"full logs: `swarmctl logs {progress.name}`"
+            )
 
 
 # -- running programs

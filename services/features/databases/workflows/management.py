@@ -112,9 +112,10 @@ async def run_creation(
         database = settings.apply(existing)
         is_same_engine = kind is existing.engine and major_version in {None, existing.instance.major_version}
         if database != existing or not is_same_engine or stack not in {None, existing.stack}:
-            error = AlreadyExists(f"database {name} already exists, with other settings")
-            error.add_note(f"to change it, run `swarmctl db update {name}`")
-            raise error
+            raise AlreadyExists(
+                f"database {name} already exists, with other settings",
+                hint=f"to change it, run `swarmctl db update {name}`",
+            )
         context.output.print_to_stderr(f"database {name} already exists, and keeps its data")
     await check_settings(context, database, existing)
     if existing is not None and definitions.is_converting(existing):
@@ -288,9 +289,10 @@ async def fetch_password(context: Context, database: Database, role: str = APP_R
 
 def get_role(database: Database, name: str) -> Role:
     if name not in database.roles:
-        error = NotFound(f"database {database.name} has no additional role {name!r}")
-        error.add_note(f"`swarmctl db inspect {database.name}` lists its roles")
-        raise error
+        raise NotFound(
+            f"database {database.name} has no additional role {name!r}",
+            hint=f"`swarmctl db inspect {database.name}` lists its roles",
+        )
     return database.roles[name]
 
 

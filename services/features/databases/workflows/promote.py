@@ -258,9 +258,10 @@ def _check_finished(candidate: Database) -> None:
     """Raise FailedPrecondition if a database's data may still be incomplete."""
     name, pending = candidate.name, candidate.unfinished
     if pending is not None and pending.operation is not Operation.PROMOTE:
-        error = FailedPrecondition(f"cannot promote {name}: it is an unfinished {pending.operation} of {pending.other}")
-        error.add_note("`swarmctl db ls` shows how to finish it")
-        raise error
+        raise FailedPrecondition(
+            f"cannot promote {name}: it is an unfinished {pending.operation} of {pending.other}",
+            hint="`swarmctl db ls` shows how to finish it",
+        )
 
 
 async def check_replaceable(context: Context, old: Database) -> None:

@@ -270,11 +270,10 @@ class _Recovery:
             service = Service(id=saved.id, spec=spec, spec_version=saved.spec_version + 1)
             await client.backups.recover(split_into_batches([(service,)]), at=await fetch_cluster_time(self.context))
         elif stored.id != saved.id and not definitions.is_member(stored, self.database):
-            error = AlreadyExists(
-                f"cannot recover database {self.database.name}: another service is named {saved.name}"
+            raise AlreadyExists(
+                f"cannot recover database {self.database.name}: another service is named {saved.name}",
+                hint=f"run `swarmctl service rm {saved.name}`, and try again",
             )
-            error.add_note(f"run `swarmctl service rm {saved.name}`, and try again")
-            raise error
 
     async def _add_members(self) -> Database:
         context, single, name = self.context, self.database, self.database.name

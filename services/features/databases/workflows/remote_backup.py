@@ -306,18 +306,20 @@ async def _is_rehearsal(context: Context) -> bool:
 
 async def _reject_rehearsal(context: Context, database: Database) -> None:
     if await _is_rehearsal(context):
-        error = FailedPrecondition(f"cannot copy {database.name}: backups are paused in this rehearsal")
-        error.add_note(f"to resume them, run {format_resume_command(Activity.BACKUPS)}")
-        raise error
+        raise FailedPrecondition(
+            f"cannot copy {database.name}: backups are paused in this rehearsal",
+            hint=f"to resume them, run {format_resume_command(Activity.BACKUPS)}",
+        )
 
 
 async def _run_job(context: Context, database: Database, job: Service) -> None:
     await _reject_rehearsal(context, database)
     to = get_job_settings(job.spec).to
     if outage := _describe_destination_outage(to, await context.list_nodes()):
-        error = FailedPrecondition(f"cannot back up {database.name} to {to}: {outage}")
-        error.add_note(f"to use another destination, run `swarmctl db update {database.name} --backup-to DESTINATION`")
-        raise error
+        raise FailedPrecondition(
+            f"cannot back up {database.name} to {to}: {outage}",
+            hint=f"to use another destination, run `swarmctl db update {database.name} --backup-to DESTINATION`",
+        )
     if outage := await _describe_source_outage(context, database):
         raise FailedPrecondition(f"cannot back up {database.name}: {outage}")
     await wait_for_backup(context, database)

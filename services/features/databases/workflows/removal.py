@@ -63,9 +63,10 @@ async def check_removal(context: Context, database: Database, *, force: bool = F
     name, services = database.name, await context.client.services.list()
     attached = list_attached(database, services, await fetch_requests(context))
     if attached and not force:
-        error = FailedPrecondition(f"cannot remove database {name}: it is attached to {', '.join(attached)}")
-        error.add_note(f"run `swarmctl db detach {name} APP` first, or use --force")
-        raise error
+        raise FailedPrecondition(
+            f"cannot remove database {name}: it is attached to {', '.join(attached)}",
+            hint=f"run `swarmctl db detach {name} APP` first, or use --force",
+        )
     volumes = (
         *definitions.list_instance_volumes(database.instance),
         *await list_former_archives(context, database.instance),

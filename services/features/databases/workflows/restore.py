@@ -161,9 +161,10 @@ async def _plan(
         engine, version, confine = source.engine, source.instance.major_version, source.is_confined
     stack = request.stack if request.stack is not None else source.stack if source else ""
     if request.ttl_s is not None and not stack and await context.is_operator():
-        error = PermissionDenied(f"only admins can use --ttl outside a stack, and {request.name} would be in none")
-        error.add_note(f"add `--stack STACK`, or omit --ttl and later run `swarmctl db rm {request.name}`")
-        raise error
+        raise PermissionDenied(
+            f"only admins can use --ttl outside a stack, and {request.name} would be in none",
+            hint=f"add `--stack STACK`, or omit --ttl and later run `swarmctl db rm {request.name}`",
+        )
     if source is not None and stack != source.stack and await context.get_permitted_stacks():
         raise PermissionDenied(
             f"cannot copy {source.name} out of its stack, because your access is limited: ask an admin"
@@ -198,9 +199,9 @@ async def _continue_earlier(context: Context, request: RestoreRequest, pending: 
         return None
     # An operator can write the mark, and so pass their own data off as the result of an admin's restore.
     if new.unfinished != pending or not await lifecycle.can_continue(context, new):
-        error = AlreadyExists(f"database {new.name} already exists")
-        error.add_note(f"choose another name, or run `swarmctl db rm {new.name}`")
-        raise error
+        raise AlreadyExists(
+            f"database {new.name} already exists", hint=f"choose another name, or run `swarmctl db rm {new.name}`"
+        )
     if new.engine is Engine.VALKEY and new.is_stopped:  # Its download may be incomplete, and its server has never run.
         await removal.remove_database(context, new.name)
         return None

@@ -146,11 +146,10 @@ async def resolve_fork(context: Context, source: Database, name: str) -> Restore
     if await is_expiring(context, source):
         raise FailedPrecondition(f"cannot fork {source.name}: it expires, so it has no backups")
     if not await remote_backup.back_up_now(context, source):
-        error = FailedPrecondition(
-            f"cannot fork {source.name}: that needs a volume backup, which only an admin can run"
+        raise FailedPrecondition(
+            f"cannot fork {source.name}: that needs a volume backup, which only an admin can run",
+            hint=f"if it has no backup job, first run `swarmctl db backup {source.name}`",
         )
-        error.add_note(f"if it has no backup job, first run `swarmctl db backup {source.name}`")
-        raise error
     copies = await remote_backup.find_copies(context, source, name, only_latest=True)
     own = (each for each in copies if each.tags.volume == source.instance.data_volume)
     if (copy := max(own, key=lambda each: each.at, default=None)) is None:

@@ -76,11 +76,10 @@ async def _rotate(context: Context, arguments: RotationArguments, journal: Journ
     secret = definitions.get_app_secret_name(name)
     await client.secrets.rotate(secret, password.encode(), request_id=rotation.get_request_id(password_hash))
     if await _finish(context, name) != journal.checkpoint:
-        error = FailedPrecondition(
-            f"{name} did not keep the new password: a service failed with it, or {secret} changed"
+        raise FailedPrecondition(
+            f"{name} did not keep the new password: a service failed with it, or {secret} changed",
+            hint="run `swarmctl why` to find the service",
         )
-        error.add_note("run `swarmctl why` to find the service")
-        raise error
 
 
 async def _undo(context: Context, arguments: RotationArguments, journal: Journal[str]) -> None:

@@ -162,12 +162,11 @@ async def _check_volume_nodes(
         return
     for volume in (each.volume for each in await context.client.volumes.list_local()):
         if volume.kept and volume.name in volumes and (node := others.get(volume.node_id)):
-            error = FailedPrecondition(
+            raise FailedPrecondition(
                 f"database {database.name} needs volume {volume.name} on {node.name}, but its engine's lock has no "
-                f"packages for {get_architecture(node)}"
+                f"packages for {get_architecture(node)}",
+                hint=_UPDATE_HINT,
             )
-            error.add_note(_UPDATE_HINT)
-            raise error
 
 
 async def ensure_runtime_image(context: Context, runtimes: RuntimeChoices, stack: str) -> str:

@@ -307,9 +307,10 @@ class _DeploymentPlanner:
             else:
                 self._notices.append(f"database {old.name} needs an admin's deployment: {'; '.join(repairs)}")
         if changes and not new.is_confined and await self._context.is_operator():
-            error = PermissionDenied(f"only an admin can change database {new.name}: {'; '.join(changes)}")
-            error.add_note("undo that change in the file, or ask an admin to deploy it")
-            raise error
+            raise PermissionDenied(
+                f"only an admin can change database {new.name}: {'; '.join(changes)}",
+                hint="undo that change in the file, or ask an admin to deploy it",
+            )
         self._steps[new.name] = _Step(old, new, tuple(changes), is_outdated, converts)
 
     async def _lacks_member(self, database: Database) -> bool:

@@ -77,11 +77,10 @@ async def dump_service(context: Context, ref: str, *, user: str, database: str) 
     tasks = await context.client.services.tasks(service.id)
     running = [each for each in tasks if is_task_serving(each)]
     if len(running) != 1:
-        error = FailedPrecondition(
-            f"cannot import from {service.name}: it has {len(running)} running tasks, instead of one"
+        raise FailedPrecondition(
+            f"cannot import from {service.name}: it has {len(running)} running tasks, instead of one",
+            hint="start the service, or pass the URL of its primary with --from-file",
         )
-        error.add_note("start the service, or pass the URL of its primary with --from-file")
-        raise error
     task = service.spec.task
     executable = PurePosixPath(next(iter(task.container.command), ""))
     directory = str(executable.parent) if executable.is_absolute() and executable.name == "postgres" else ""

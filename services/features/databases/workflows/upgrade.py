@@ -61,21 +61,24 @@ async def _prepare(context: Context, name: str, major_version: int) -> Upgrade:
     # A copy without an operation is left by a cluster restore or `operation cancel --force`.
     copy = next((each for each in await lifecycle.list_databases(context) if _is_copy_of(each, old)), None)
     if copy is not None and copy.instance.major_version != major_version:
-        error = FailedPrecondition(f"an upgrade of {name} to version {copy.instance.major_version} is unfinished")
-        error.add_note("`swarmctl db ls` shows how to finish or discard it")
-        raise error
+        raise FailedPrecondition(
+            f"an upgrade of {name} to version {copy.instance.major_version} is unfinished",
+            hint="`swarmctl db ls` shows how to finish or discard it",
+        )
     if copy is None and definitions.is_converting(old) and old.instance.major_version == major_version:
-        error = FailedPrecondition(f"{name} already has version {major_version}")
-        error.add_note(f"to finish the change of its standbys, run `swarmctl db update {name}`")
-        raise error
+        raise FailedPrecondition(
+            f"{name} already has version {major_version}",
+            hint=f"to finish the change of its standbys, run `swarmctl db update {name}`",
+        )
     await promote.check_replaceable(context, old)
     copy = copy or await _plan_copy(context, old, major_version)
     is_switched, images = promote.has_data_of(old, copy), Images()
     if not is_switched:
         if await _is_outdated(context, old, copy):
-            error = FailedPrecondition(f"{old.name} has run since an earlier upgrade copied it to {copy.name}")
-            error.add_note(f"run `swarmctl db rm {copy.name}`, and upgrade again")
-            raise error
+            raise FailedPrecondition(
+                f"{old.name} has run since an earlier upgrade copied it to {copy.name}",
+                hint=f"run `swarmctl db rm {copy.name}`, and upgrade again",
+            )
         images = await operations.upload_server_image(context, copy, _build_origin(old))
     images |= await promote.upload_switch_images(context, copy, old)
     retired = await promote.choose_retired_name(context, copy, old)

@@ -176,6 +176,7 @@ def check_same_recovery(progress: Progress, request: RecoveryRequest) -> None:
         difference = f"with --cluster {progress.cluster_id}"
     else:
         return
-    error = FailedPrecondition(f"this cluster already has the data of a recovery {difference}")
-    error.add_note(f"to continue that recovery, run the command {difference}; for another one, use a new cluster")
-    raise error
+    raise FailedPrecondition(
+        f"this cluster already has the data of a recovery {difference}",
+        hint=f"to continue that recovery, run the command {difference}; for another one, use a new cluster",
+    )

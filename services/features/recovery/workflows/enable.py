@@ -81,9 +81,10 @@ async def enable_backups(context: Context, to: str | None, secrets: Mapping[str,
         clusters = await probe(context, await get_destination(context, settings))
         if clusters and known is None and settings.cluster_id not in clusters:
             # This cluster would become the newest one, which a recovery selects.
-            error = FailedPrecondition(f"{to} has the backups of another cluster")
-            error.add_note(f"to recover it, run `swarmctl backup recover {kit_path}`; or use a new destination and kit")
-            raise error
+            raise FailedPrecondition(
+                f"{to} has the backups of another cluster",
+                hint=f"to recover it, run `swarmctl backup recover {kit_path}`; or use a new destination and kit",
+            )
         if await fetch_master_key(context) != key:
             raise FailedPrecondition("another `swarmctl backup enable` is running: try again")
         write_kit(kit_path, kit)
@@ -175,9 +176,10 @@ async def _check_cluster(context: Context) -> Settings | None:
             "cannot enable backups during a recovery: finish it with `swarmctl backup recover KIT`"
         )
     if known is not None and known.mode is Mode.REHEARSAL:
-        error = FailedPrecondition("cannot enable backups in a rehearsal: they would hide those of the real cluster")
-        error.add_note("to replace the real cluster, recover onto a new cluster without --rehearse")
-        raise error
+        raise FailedPrecondition(
+            "cannot enable backups in a rehearsal: they would hide those of the real cluster",
+            hint="to replace the real cluster, recover onto a new cluster without --rehearse",
+        )
     return known
 
 
@@ -197,9 +199,10 @@ def _choose_key(known: Settings | None, stored: str, existing: Kit | None, to: s
             return key
     if known.mode is Mode.DISABLED:
         return generate_master_key()
-    error = FailedPrecondition("the cluster no longer has the key of its backups: pass your existing kit as --kit")
-    error.add_note("to start with a new key, run `swarmctl backup disable`, and then use a new destination")
-    raise error
+    raise FailedPrecondition(
+        "the cluster no longer has the key of its backups: pass your existing kit as --kit",
+        hint="to start with a new key, run `swarmctl backup disable`, and then use a new destination",
+    )
 
 
 async def _build_settings(context: Context, known: Settings | None, kit: Kit, secrets: dict[str, str]) -> Settings:

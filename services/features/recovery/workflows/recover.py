@@ -61,7 +61,7 @@ from swarmbus.features.recovery.workflows.state_store import (
 from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ClusterDestination, collect_overrides
 from swarmbus.features.volume_backups.core.data_items import DataItem, RecoverySource
 from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecoveryPart
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmError
+from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmError, get_hints
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
@@ -356,7 +356,7 @@ class _Recovery:
             except SwarmError as error:
                 await list_clusters(self._context, self._destination)  # The leader retries during an outage.
                 problem = limit_text(f"cannot restore {item.kind} {item.name}: {error}")
-                result = replace(result, problem=problem, remedy=limit_text("; ".join(getattr(error, "__notes__", ()))))
+                result = replace(result, problem=problem, remedy=limit_text("; ".join(get_hints(error))))
             else:
                 return DataResult(
                     kind=item.kind,

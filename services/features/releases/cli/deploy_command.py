@@ -40,6 +40,7 @@ from swarmbus.features.releases.workflows.rollout.observer import DeploymentObse
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, parse_failure_action
 from swarmbus.kit.errors import (
     SwarmError,
+    get_hints,
 )
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.parsing import parse_duration_s
@@ -58,7 +59,7 @@ class FailurePrinter(DeploymentObserver):
     def on_service_failed(self, name: str, error: SwarmError) -> None:
         if isinstance(error, StartupFailed):
             self._output.print_error(str(error))
-            if notes := getattr(error, "__notes__", ()):
+            if notes := get_hints(error):
                 self._output.print_to_stderr("\n".join(notes))
         else:
             waiting.report_failure(self._output, name, error)

@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable
 from typing import Final, Self
 
+from swarmbus.kit.errors import get_hints
+
 LOG_LENGTH_MAX: Final = 256 << 10
 _SECRET_LENGTH_MIN: Final = 4
 _URL_LOGIN: Final = re.compile(r"(?<=://)[^\s/@]+(?=@)")
@@ -49,4 +51,4 @@ class BuildLog:
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if isinstance(error, Exception):
             self.has_failed = True
-            self.add("\n  hint: ".join((f"error: {error}", *getattr(error, "__notes__", ()))))
+            self.add("\n  hint: ".join((f"error: {error}", *get_hints(error))))

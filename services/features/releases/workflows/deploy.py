@@ -27,7 +27,7 @@ from swarmbus.features.releases.workflows.stack.options import (
     parse_failure_action,
     read_stack_file,
 )
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, SwarmError, get_hints
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.syntax.value_parsing import format_duration
@@ -185,7 +185,7 @@ class ApiDeployment(Deployment):
                 raise errors[0]
             failed = DeployFailed(f"failed to deploy stack {plan.stack!r}: {'; '.join(map(str, errors))}")
             failed.failures = self.failures
-            failed.__notes__ = [note for error in errors for note in getattr(error, "__notes__", ())]
+            failed.__notes__ = [note for error in errors for note in get_hints(error)]
             raise failed
         steps = [(each.verb, each.noun, each.name) for each in (*plan.provided, *plan.payloads)]
         steps += [(step.verb.value, "service", step.name) for step in plan.steps]

@@ -95,6 +95,7 @@ class Difference(Struct, frozen=True):
 def check_not_blocked(steps: Iterable[ImportStep]) -> None:
     """Raise FailedPrecondition if a step prevents a stack's move."""
     if blocked := [f"{step.kind} {step.name}" for step in steps if step.is_blocked]:
-        error = FailedPrecondition(f"the stack cannot be moved, because of {', '.join(blocked)}")
-        error.add_note("fix the problems above, and run the command again")
-        raise error
+        raise FailedPrecondition(
+            f"the stack cannot be moved, because of {', '.join(blocked)}",
+            hint="fix the problems above, and run the command again",
+        )

@@ -147,9 +147,7 @@ async def _pull_images(move: StackMove, plan: MovePlan) -> MovePlan:
         move.observer.on_plan(blocked)
         check_not_blocked(blocked)
     if not migration_plan.is_same_plan(plan.steps, current.steps):
-        conflict = Conflict(f"stack {stack} or its hosts changed while the images were pulled")
-        conflict.add_note("run the command again")
-        raise conflict
+        raise Conflict(f"stack {stack} or its hosts changed while the images were pulled", hint="run the command again")
     return replace(current, steps=[images.exclude_nodes(each, missing) for each in current.steps])
 
 

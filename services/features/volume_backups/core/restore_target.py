@@ -81,9 +81,10 @@ def choose_target(
     copies = {each.volume.node_id: each for each in volumes if get_volume_key(each.volume.held) == key}
     if requested is not None:
         if reason := _find_restore_blocker(requested, copies.get(requested.id)):
-            error = FailedPrecondition(f"cannot restore {key.name} on node {requested.name}: {reason}")
-            error.add_note("choose another node, or let the cluster choose one")
-            raise error
+            raise FailedPrecondition(
+                f"cannot restore {key.name} on node {requested.name}: {reason}",
+                hint="choose another node, or let the cluster choose one",
+            )
         return _build_target_for_node(requested, copies)
     rules = parse_constraints(tuple(constraints))
     eligible = [

@@ -111,9 +111,9 @@ def build_snapshot_selector(
 
 
 def _no_matching_backup_error(message: str, volume: str) -> FailedPrecondition:
-    error = FailedPrecondition(message)
-    error.add_note(f"`swarmctl volume backups {volume}` lists the backups; write a date as 2026-12-21, an age as 3h")
-    return error
+    return FailedPrecondition(
+        message, hint=f"`swarmctl volume backups {volume}` lists the backups; write a date as 2026-12-21, an age as 3h"
+    )
 
 
 def parse_time(text: str, now: float) -> float | None:

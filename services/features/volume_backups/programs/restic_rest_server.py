@@ -69,11 +69,10 @@ def prepare_backup_directory(directory: Path) -> None:
         make_directory(directory)
     if can_switch_users() and directory.stat().st_uid == 0:
         if any(directory.iterdir()):
-            error = FailedPrecondition(
-                f"{directory} contains other files: specify a directory that is used only for backups"
+            raise FailedPrecondition(
+                f"{directory} contains other files: specify a directory that is used only for backups",
+                hint=f"if these are backups from another host, run: chown -R {USER}:{USER} {directory}",
             )
-            error.add_note(f"if these are backups from another host, run: chown -R {USER}:{USER} {directory}")
-            raise error
         os.chown(directory, USER, USER)
 
 

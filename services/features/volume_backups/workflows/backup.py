@@ -203,9 +203,7 @@ async def wait_for_run(
     if done is not None:
         return done
     why = next((task.status.error for task in reversed(tasks) if task.status.error), "the job did not run")
-    error = FailedPrecondition(f"{name} failed: {why}")
-    error.add_note(f"run `swarmctl logs {name}` to see its output")
-    raise error
+    raise FailedPrecondition(f"{name} failed: {why}", hint=f"run `swarmctl logs {name}` to see its output")
 
 
 async def find_backup_problem(context: Context, job: Service) -> VolumeProblem | None:

@@ -310,9 +310,9 @@ async def select_backup(context: Context, job: Service, volume: str, at: str | N
     """
     if (problem := await find_backup_problem(context, job)) and problem.backup_state in BACKUPS_UNUSABLE:
         if problem.backup_state == BACKUP_LOST:
-            error = FailedPrecondition(problem.what)
-            error.add_note("if you have a copy of the repository, use `swarmctl volume restore --from PLACE`")
-            raise error
+            raise FailedPrecondition(
+                problem.what, hint="if you have a copy of the repository, use `swarmctl volume restore --from PLACE`"
+            )
         # Only warn and continue, because the repository may be reachable again, or reachable from another node.
         context.output.print_to_stderr(f"warning: {problem.what}")
     listed = (job.job_status or JobStatus()).saved
@@ -468,9 +468,10 @@ async def _search_sources(
                 repository = cluster_copies.get_source_repository(copy.source, name)
                 found.append((key, BackupSelection(repository, copy.selection)))
     if not found:
-        error = NotFound(f"cannot restore {selection}: the cluster's backups have no such copy of volume {volume}")
-        error.add_note("to use the backups of a removed job, add --from LOCATION and its --secret flags")
-        raise error
+        raise NotFound(
+            f"cannot restore {selection}: the cluster's backups have no such copy of volume {volume}",
+            hint="to use the backups of a removed job, add --from LOCATION and its --secret flags",
+        )
     if len(found) > 1:
         raise FailedPrecondition(f"two volumes named {volume!r} have backups: specify docker/{volume} or node/{volume}")
     return found[0]

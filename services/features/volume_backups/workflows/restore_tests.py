@@ -281,9 +281,10 @@ def _check_bind_mounts(user: VolumeUser, volume: str) -> None:
     devices = [each.volume_driver_options.get("device", "") for each in mounts if each.source in user.sources]
     for source in (PurePosixPath(each.source) for each in mounts if each.type is MountType.BIND):
         if f"/volumes/{volume}/" in f"{source}/" or any(map(source.is_relative_to, filter(None, devices))):
-            error = FailedPrecondition(f"cannot test {volume}: {user.service.name} bind-mounts its live data, {source}")
-            error.add_note("replace the bind mount with a mount of the volume")
-            raise error
+            raise FailedPrecondition(
+                f"cannot test {volume}: {user.service.name} bind-mounts its live data, {source}",
+                hint="replace the bind mount with a mount of the volume",
+            )
 
 
 def _build_test_constraints(service: Service, nodes: Sequence[Node]) -> tuple[str, ...]:

@@ -240,9 +240,10 @@ async def _check_no_copy_is_replaced(context: Context, plan: VolumeMovePlan, tar
     for entry in await context.client.volumes.list_local(Filters(node_ids=(target.id,))):
         if get_volume_key(entry.volume.held) in keys and entry.volume.moved_to is None:
             name = entry.volume.name
-            error = FailedPrecondition(f"cannot move {name}: {target.name} already has a volume with that name")
-            error.add_note(f"if you don't need that copy, run `swarmctl volume rm --node {target.name} {name}`")
-            raise error
+            raise FailedPrecondition(
+                f"cannot move {name}: {target.name} already has a volume with that name",
+                hint=f"if you don't need that copy, run `swarmctl volume rm --node {target.name} {name}`",
+            )
 
 
 async def move_volumes_off(context: Context, refs: Iterable[str], on_moved: Callable[[MoveResult], None]) -> None:

@@ -52,15 +52,12 @@ def select_trusted_specs(
     missing = sorted(names - collect_variables([spec, *trusted]).keys())
     lost = [name for name in missing if name not in already_set and find_generated_secret(list(existing), name)]
     if lost and all(each.annotations.name != spec.annotations.name for each in trusted):
-        error = FailedPrecondition(
+        raise FailedPrecondition(
             f"service {spec.annotations.name} {privilege}, so it cannot keep generated secrets that an operator "
-            f"could have chosen: {', '.join(map(repr, lost))}"
+            f"could have chosen: {', '.join(map(repr, lost))}",
+            hint=f"as an admin, set each one with `swarmctl env set {shlex.quote(spec.annotations.labels[STACK_LABEL])} NAME=VALUE`; "
+            "`swarmctl service inspect` shows the current values",
         )
-        error.add_note(
-            f"as an admin, set each one with `swarmctl env set {shlex.quote(spec.annotations.labels[STACK_LABEL])} NAME=VALUE`; "
-            "`swarmctl service inspect` shows the current values"
-        )
-        raise error
     return trusted
 
 

@@ -172,6 +172,7 @@ def _with_env(spec: ServiceSpec, env: Iterable[str]) -> ServiceSpec:
 
 
 def _build_port_error(spec: ServiceSpec, reason: str, remedy: str) -> FailedPrecondition:
-    error = FailedPrecondition(f"cannot apply domains or maintenance mode to {spec.annotations.name}: it {reason}")
-    error.add_note(f"in the stack file, {remedy}")
-    return error
+    return FailedPrecondition(
+        f"cannot apply domains or maintenance mode to {spec.annotations.name}: it {reason}",
+        hint=f"in the stack file, {remedy}",
+    )

@@ -96,9 +96,9 @@ def _format_deployers(app: AppInfo) -> str:
 async def _open_app(context: Context, flags: argparse.Namespace) -> None:
     app = await fetch_app_info(context, await resolve_app(context, flags, is_read_only=True))
     if not app.url:
-        error = FailedPrecondition(f"application {app.name} has no URL")
-        error.add_note(f"`swarmctl stack services {app.name}` lists its published ports")
-        raise error
+        raise FailedPrecondition(
+            f"application {app.name} has no URL", hint=f"`swarmctl stack services {app.name}` lists its published ports"
+        )
     context.output.print_line(app.url)
     context.output.flush()
     # Without a display, Python would start a text browser in this terminal.

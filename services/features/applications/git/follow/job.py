@@ -18,7 +18,7 @@ from swarmbus.client.client import Client
 from swarmbus.features.applications.core.follow_messages import FollowerJob, FollowerResult
 from swarmbus.features.applications.git.commit_deploy import CommitSource, check_commit, deploy_commit, is_retryable
 from swarmbus.features.applications.git.follow.remote import fetch_commit, read_branch
-from swarmbus.kit.errors import ResourceExhausted, SwarmError
+from swarmbus.kit.errors import ResourceExhausted, SwarmError, get_hints
 from swarmbus.operations.context import CallbackReporter, Context
 
 FETCH_BYTES_MAX: Final = 512 << 20
@@ -35,7 +35,7 @@ def run_job(app: str, credential: str, job: FollowerJob, repository: Path) -> Fo
             is_fetched = True
             asyncio.run(_use_commit(app, credential, job, source))
     except SwarmError as error:
-        text = "\n".join((str(error), *getattr(error, "__notes__", ())))
+        text = "\n".join((str(error), *get_hints(error)))
         _print(f"error: {text}")
         retries = not is_fetched or is_retryable(error)
         return FollowerResult(job_id=job.id, error=text[:_ERROR_LENGTH_MAX], is_retryable=retries)

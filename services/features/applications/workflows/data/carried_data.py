@@ -31,7 +31,7 @@ from swarmbus.features.applications.workflows.data.written_files import (
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.features.releases.interface.planning import list_stopped_processes
 from swarmbus.features.releases.interface.values import PlanAction, ReleasePlan, ReleaseStep
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, get_hints
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
@@ -181,7 +181,7 @@ class _Planner:
                 extend_persistent_paths(self._app, spec, entries)
         except (FailedPrecondition, InvalidArgument) as error:
             if databases or any(_has_written(each, entry) for each in sources for entry in entries):
-                self._object(f"cannot move {', '.join(entries)} to a volume: {error}", *getattr(error, "__notes__", ()))
+                self._object(f"cannot move {', '.join(entries)} to a volume: {error}", *get_hints(error))
             return None
         sources = [each for each in sources if each.node == node]
         # A volume that no process mounts is from an earlier deployment, and may have more data than the task.

@@ -55,13 +55,15 @@ async def check_node(context: Context, node_id: NodeId, volumes: Mapping[str, Lo
     """Raise FailedPrecondition unless tasks with these volumes can run on the node that has the files."""
     node, name = await context.client.nodes.get(node_id), (await context.fetch_node_names())[node_id]
     if not is_node_ready(node) or node.spec.availability is not Availability.ACTIVE:
-        error = FailedPrecondition(f"the files are on node {name}, which doesn't accept tasks")
-        error.add_note(f"once it is up, run `swarmctl node activate {name}`, and try again")
-        raise error
+        raise FailedPrecondition(
+            f"the files are on node {name}, which doesn't accept tasks",
+            hint=f"once it is up, run `swarmctl node activate {name}`, and try again",
+        )
     if distant := [volume for volume, each in volumes.items() if each.node_id != node_id]:
-        error = FailedPrecondition(f"the files are on node {name}, but volume {distant[0]} is on another node")
-        error.add_note(f"run `{format_volume_moves(distant, name)}`, and try again")
-        raise error
+        raise FailedPrecondition(
+            f"the files are on node {name}, but volume {distant[0]} is on another node",
+            hint=f"run `{format_volume_moves(distant, name)}`, and try again",
+        )
 
 
 def format_volume_moves(volumes: Iterable[str], node: str) -> str:

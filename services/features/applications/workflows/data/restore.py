@@ -100,11 +100,10 @@ def _check_distant_databases(app: str, running: Sequence[TaskFiles], sources: Se
     for path in (path for each in running for path in each.databases):
         versions = (x for each in sources for x in each.files.missing_databases if x.path == path.path)
         if path.content_bytes > max((each.content_bytes for each in versions), default=0):
-            error = FailedPrecondition(
-                f"the files are on another node than the database in use, {format_paths([path])}, which has more data"
+            raise FailedPrecondition(
+                f"the files are on another node than the database in use, {format_paths([path])}, which has more data",
+                hint=f"to move that database to a volume first, run `swarmctl app restart -a {app}`",
             )
-            error.add_note(f"to move that database to a volume first, run `swarmctl app restart -a {app}`")
-            raise error
 
 
 async def list_absent_files(context: Context, app: str) -> list[str]:
@@ -143,25 +142,28 @@ async def _choose_receiver(context: Context, app: str, processes: Sequence[Servi
     for each in sorted(processes, key=lambda x: (x.name != source.files.service_name, x.name != f"{app}_{WEB}")):
         if any(task.desired_state <= TaskState.RUNNING for task in await context.client.services.tasks(each.id)):
             return each
-    error = FailedPrecondition(f"{app} has no task that could receive the files")
-    error.add_note("deploy it, scale it up, or send a request that wakes it, and try again")
-    raise error
+    raise FailedPrecondition(
+        f"{app} has no task that could receive the files",
+        hint="deploy it, scale it up, or send a request that wakes it, and try again",
+    )
 
 
 async def _check_trust(context: Context, app: str, receiver: Service, retained: Sequence[TaskFiles]) -> None:
     privilege = (await fetch_admin_only(context, [receiver.spec])).describe(receiver.spec, is_current=True)
     is_escalation = privilege and not all(each.files.has_host_access for each in retained)
     if is_escalation and (reason := await describe_operator_access(context, app)):
-        error = FailedPrecondition(f"{receiver.name} {privilege}, and would get another task's data, but {reason}")
-        error.add_note("a file could run code with the service's privileges; if you trust the files, add --force")
-        raise error
+        raise FailedPrecondition(
+            f"{receiver.name} {privilege}, and would get another task's data, but {reason}",
+            hint="a file could run code with the service's privileges; if you trust the files, add --force",
+        )
 
 
 def _check_databases(running: Sequence[TaskFiles]) -> None:
     if lost := [path for x in running for path in x.databases if not (x.is_movable and x.find_entry(path))]:
-        error = FailedPrecondition(f"a restart would empty the database {format_paths(lost)}, which no volume can keep")
-        error.add_note("to restore the files anyway, add --force")
-        raise error
+        raise FailedPrecondition(
+            f"a restart would empty the database {format_paths(lost)}, which no volume can keep",
+            hint="to restore the files anyway, add --force",
+        )
 
 
 def _plan_moves(

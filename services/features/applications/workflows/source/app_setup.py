@@ -41,7 +41,15 @@ from swarmbus.features.applications.workflows.source.setup_state import (
 from swarmbus.features.releases.interface.deploying import DeployOptions, SourceDeploySettings
 from swarmbus.features.releases.interface.planning import DeploymentPlan, StackState, load_setup_provider
 from swarmbus.features.releases.interface.stacks import admit_plan, check_hostnames, with_expiry
-from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError, Unavailable
+from swarmbus.kit.errors import (
+    Conflict,
+    FailedPrecondition,
+    InvalidArgument,
+    PermissionDenied,
+    SwarmError,
+    Unavailable,
+    get_hints,
+)
 from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import matches_any_stack
@@ -123,7 +131,7 @@ class SetupOffer:
 
     def format_failure_hint(self, errors: Iterable[SwarmError]) -> str:
         """Return the command that provides a package or a variable that the errors name, or an empty string."""
-        text = "\n".join(line for each in errors for line in (str(each), *getattr(each, "__notes__", ())))
+        text = "\n".join(line for each in errors for line in (str(each), *get_hints(each)))
         return format_failure_hint(text, self._app, self._approved, self._examples, self.format_next_command())
 
     async def run(

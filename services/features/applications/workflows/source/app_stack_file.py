@@ -136,11 +136,10 @@ async def _fetch_release_command(
         return None
     if RELEASE_COMMAND in stored.unapproved and RELEASE not in found.programs and not await context.is_operator():
         if not found.container_port and not any(is_confined(each.spec.task) for each in existing):
-            error = PermissionDenied(
-                f"the processes of {app} can access their host, so an admin must set {RELEASE_COMMAND}"
+            raise PermissionDenied(
+                f"the processes of {app} can access their host, so an admin must set {RELEASE_COMMAND}",
+                hint=f"as an admin, review `swarmctl env ls {app}`, and then set or unset this variable",
             )
-            error.add_note(f"as an admin, review `swarmctl env ls {app}`, and then set or unset this variable")
-            raise error
         context.output.print_to_stderr(f"note: {RELEASE_COMMAND}, which {RELEASE} runs, was not set by an admin")
     return value
 

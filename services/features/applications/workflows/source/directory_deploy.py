@@ -330,9 +330,10 @@ async def roll_back(deployment: Deployment, directory: Path, version: str = "") 
         raise NotFound(f"application {name!r} not found in the cluster")
     known = "" if options.name else _find_origin_label(existing)
     if known != "" and await asyncio.to_thread(lambda: is_different_app(known, detect_app_origin(directory))):
-        other = FailedPrecondition(f"{name} is a different application, deployed from {format_origin(known)}")
-        other.add_note(f"to roll back that application, use --name {name}")
-        raise other
+        raise FailedPrecondition(
+            f"{name} is a different application, deployed from {format_origin(known)}",
+            hint=f"to roll back that application, use --name {name}",
+        )
     return await roll_back_stack(deployment, name, version, is_app=True)
 
 

@@ -67,11 +67,10 @@ class EarlierRuns:
                 out += [_warn_about_stop(name)]
         if self._awaited and now >= self._deadline:
             name = min(self._awaited.values())
-            error = DeadlineExceeded(
-                f"no service was changed, because {name} is still running from an earlier deployment"
+            raise DeadlineExceeded(
+                f"no service was changed, because {name} is still running from an earlier deployment",
+                hint=f"deploy again when it has finished; to stop it instead, {_suggest_stop(name)}",
             )
-            error.add_note(f"deploy again when it has finished; to stop it instead, {_suggest_stop(name)}")
-            raise error
         return bool(self._awaited)
 
 

@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from swarmbus.features.releases.records import ReleaseError
 from swarmbus.kit import errors
+from swarmbus.kit.errors import get_hints
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress
@@ -48,7 +49,7 @@ def encode_error(error: errors.SwarmError, service: str = "") -> ReleaseError:
         service=service,
         code=error.code,
         message=error.message,
-        notes=tuple(getattr(error, "__notes__", ())),
+        notes=tuple(get_hints(error)),
         problems=error.details.problems,
         has_output=isinstance(error, StartupFailed),
     )

@@ -179,9 +179,10 @@ async def _is_deploying(context: Context, app: str, *, after: int) -> bool:
 def _check_stored(app: str, variables: variables_record.AppVariables, changes: Changes) -> None:
     """Raise Conflict unless the stored variables include the changes."""
     if lost := [describe_entry(name) for name, value in changes.items() if variables.values.get(name) != value]:
-        error = Conflict(f"another command or a rollback has replaced the change to {', '.join(lost)}")
-        error.add_note(f"run `swarmctl stack history {app}` to see the other releases")
-        raise error
+        raise Conflict(
+            f"another command or a rollback has replaced the change to {', '.join(lost)}",
+            hint=f"run `swarmctl stack history {app}` to see the other releases",
+        )
 
 
 async def _plan_steps(

@@ -200,10 +200,9 @@ async def _fit_to_quotas(
     plan = replace(plan, steps=move_steps_early(plan.steps, first))
     jobs = dict.fromkeys(need.service for step in plan.steps if step.name in first for need in step.after)
     if jobs and await client.quotas.check(replace(request, services=_list_changed_services(plan, file))):
-        error = errors.FailedPrecondition(
+        raise errors.FailedPrecondition(
             f"cannot deploy stack {plan.stack}: it fits its quota only after the change to {', '.join(first)}, which "
-            f"must wait for {', '.join(jobs)}"
+            f"must wait for {', '.join(jobs)}",
+            hint=f"scale down or remove {', '.join(first)} first, or ask an admin to raise the quota",
         )
-        error.add_note(f"scale down or remove {', '.join(first)} first, or ask an admin to raise the quota")
-        raise error
     return plan

@@ -169,9 +169,10 @@ async def check_not_rotated(client: Client, plan: DeploymentPlan, keys: Collecti
     for step in plan.payloads:
         found = current.get((step.noun, step.name))
         if found is not None and (step.noun, step.name.lower()) in keys and found.id not in plan.versions:
-            conflict = Conflict(f"{step.noun} {step.name} was rotated by another client before it became admin-only")
-            conflict.add_note(f"restore its data with `swarmctl {step.noun} rotate {step.name} FILE`")
-            raise conflict
+            raise Conflict(
+                f"{step.noun} {step.name} was rotated by another client before it became admin-only",
+                hint=f"restore its data with `swarmctl {step.noun} rotate {step.name} FILE`",
+            )
 
 
 async def with_failed_jobs(context: Context, plan: DeploymentPlan) -> DeploymentPlan:

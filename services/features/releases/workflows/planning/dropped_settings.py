@@ -29,11 +29,10 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
     async def confirm(change: str, *, needs_option: bool, cause: str = "", remedy: str = "") -> None:
         # A viewer can only plan, and can't see which spec was deployed.
         if needs_option and not is_allowed and await context.get_role() is not UserRole.VIEWER:
-            error = FailedPrecondition(f"the deployment {change}{cause}")
-            error.add_note(
-                f"{remedy or 'put this value in the stack file'}, or confirm the change with --drop-settings"
+            raise FailedPrecondition(
+                f"the deployment {change}{cause}",
+                hint=f"{remedy or 'put this value in the stack file'}, or confirm the change with --drop-settings",
             )
-            raise error
         warnings.append(f"the deployment {change}")
 
     if lost := await list_lost_settings(context, steps):

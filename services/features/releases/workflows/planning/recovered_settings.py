@@ -46,9 +46,10 @@ async def keep_recovered_settings(
     for recorded, adapted in zip(specs, await _adapt(context, specs), strict=True):
         spec, name = recorded, recorded.annotations.name
         if is_rehearsal(cluster) and name not in current:
-            error = FailedPrecondition(f"cannot roll back in this rehearsal, because that would start service {name}")
-            error.add_note("to start that version with its workers and jobs, deploy it")
-            raise error
+            raise FailedPrecondition(
+                f"cannot roll back in this rehearsal, because that would start service {name}",
+                hint="to start that version with its workers and jobs, deploy it",
+            )
         old = current.get(name, adapted)
         rules = list(_iter_lost_rules(spec, adapted, old.task.placement))
         if rules or HELD in (*old.task.placement.constraints, *spec.task.placement.constraints):

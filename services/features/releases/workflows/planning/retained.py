@@ -59,11 +59,10 @@ async def check_no_retained_objects(
             )
         found = existing.get((noun, name.lower()))
         if found is not None and is_retained(found):
-            error = FailedPrecondition(f"the stack file defines {noun} {name}, but a retained {noun} has that name")
-            error.add_note(
-                f"use another name in the file; to remove the retained {noun}, {format_removal_hint(noun, found)}"
+            raise FailedPrecondition(
+                f"the stack file defines {noun} {name}, but a retained {noun} has that name",
+                hint=f"use another name in the file; to remove the retained {noun}, {format_removal_hint(noun, found)}",
             )
-            raise error
 
 
 def _iter_defined_objects(file: StackFile) -> Iterator[tuple[str, str, Mapping[str, str]]]:

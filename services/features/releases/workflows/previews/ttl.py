@@ -38,9 +38,10 @@ async def with_expiry(context: Context, file: StackFile, ttl: str | None) -> tup
     own = [each for each in services if get_stack_name(each) == file.name]
     expiring = [each.spec.annotations for each in own if not outlives_stack(each.spec.annotations)]
     if own and (known is None or not all(expires_with_stack(each.labels, file.name) for each in expiring)):
-        error = FailedPrecondition(f"stack {file.name} is permanent, and --ttl would make it expire")
-        error.add_note(f"give the preview its own name: --name {file.name}-copy --ttl {ttl}")
-        raise error
+        raise FailedPrecondition(
+            f"stack {file.name} is permanent, and --ttl would make it expire",
+            hint=f"give the preview its own name: --name {file.name}-copy --ttl {ttl}",
+        )
     existing_volumes = [get_volume_key(each.held) for each in await list_local_volumes(context.client)]
     # Use the later of the cluster's time and the local time, so that one wrong clock can't shorten the TTL.
     now = max(await fetch_cluster_time(context), context.clock.wall())
