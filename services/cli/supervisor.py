@@ -69,7 +69,7 @@ class _Parser(CheckingParser):
         if unknown:
             import difflib  # noqa: PLC0415 - only needed for errors
 
-            flags = [flag for action in self._actions for flag in action.option_strings]
+            flags = [*action.option_strings for action in self._actions]
             close = difflib.get_close_matches(unknown[0].split("=")[0], flags, n=1)
             hint = f": did you mean {close[0]}?" if close else ""
             self.error(f"unknown argument {unknown[0]}{hint}")

@@ -20,7 +20,7 @@ class ApiPart(FeaturePart, frozen=True, kw_only=True):
 
 def list_public_names() -> list[str]:
     """Return the names that the registered features add to the public API."""
-    return [name for part in load_parts(ApiPart) for name in part.public_names]
+    return [*part.public_names for part in load_parts(ApiPart)]
 
 
 def load_public_name(name: str) -> object | None:

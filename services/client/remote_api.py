@@ -124,7 +124,7 @@ class RemoteApi:
             "cannot reach any manager: " + ("; ".join(map(str, errors)) or "the credential lists no managers")
         )
         unavailable.is_answer = any(error.is_answer for error in errors)
-        for hint in dict.fromkeys(note for error in errors for note in get_hints(error)):
+        for hint in dict.fromkeys(*get_hints(error) for error in errors):
             unavailable.add_note(hint)
         return unavailable
 

@@ -44,9 +44,7 @@ async def confine_native_processes(context: Context, file: StackFile, existing: 
     file = with_confinement(file, existing, is_operator=await context.is_operator())
     if not any(map(is_app_process, existing.values())):
         file = await _confine_for_exposed_volumes(context, file, existing)
-    errors.reject(
-        problem for spec in file.services if is_confined(spec.task) for problem in find_confinement_conflicts(spec)
-    )
+    errors.reject(*find_confinement_conflicts(spec) for spec in file.services if is_confined(spec.task))
     return file
 
 
@@ -134,7 +132,7 @@ async def keep_confinement(
     default = build_default_network(stack, STACK_LABEL).name
     network = next((x.id for x in await context.client.networks.list() if x.name == default), NetworkId(default))
     changed = {name: confine_stored_spec(restored[name], network) for name in names}
-    errors.reject(problem for spec in changed.values() for problem in find_confinement_conflicts(spec))
+    errors.reject(*find_confinement_conflicts(spec) for spec in changed.values())
     return {**restored, **changed}
 
 

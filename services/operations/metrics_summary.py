@@ -33,7 +33,7 @@ def summarize_history(history: ServiceMetrics) -> tuple[float, list[MetricsPoint
 
 
 def _merge_points(at: float, points: Sequence[MetricsPoint]) -> MetricsPoint:
-    names = {name for point in points for name in point.metrics}
+    names = {*point.metrics for point in points}
     return MetricsPoint(
         at=at,
         requests_per_s=_average(point.requests_per_s for point in points),

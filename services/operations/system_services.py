@@ -74,6 +74,6 @@ async def cancel_moves_and_restores(context: Context, key: VolumeKey) -> None:
     for service in previous:
         with suppress(NotFound):
             await client.services.remove(service.id)
-    for secret_id in sorted({each for service in previous for each in list_own_secret_ids(service.spec)}):
+    for secret_id in sorted({*list_own_secret_ids(service.spec) for service in previous}):
         with suppress(SwarmError):  # Ignore a secret that is already removed or that another service uses.
             await client.secrets.remove(secret_id)

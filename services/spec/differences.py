@@ -20,7 +20,7 @@ _INGRESS_KEYS: Final = {"Host": "host", "PathPrefix": "path"}
 
 def find_differences(specs: Collection[ServiceSpec], others: Collection[ServiceSpec]) -> Iterator[str]:
     """Yield a warning for each difference that affects ``specs``. ``others`` are the other services of the stack."""
-    mounts = (mount for spec in (*specs, *others) for mount in spec.task.container.mounts)
+    mounts = (*spec.task.container.mounts for spec in (*specs, *others))
     has_api_client = any(mount.source.startswith(_SOCKET_DIRECTORY) for mount in mounts)
     for spec in specs:
         name, labels = spec.annotations.name, spec.annotations.labels

@@ -196,7 +196,7 @@ DATA_SAFETY = (
     _bug(
         "recovery/programs/requests.py",
         "the images of earlier states are pruned",
-        ", *(key for each in labels if each for key in each.images)}",
+        ", *(*each.images for each in labels if each)}",
         "}",
         "shell/recovery/test_state_store.py::test_images_are_read_once_and_kept_while_state_needs_them",
     ),

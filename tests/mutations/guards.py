@@ -124,7 +124,7 @@ GUARDS = (
     _guard(
         "supervisor/shell/layout.py",
         "a node runs driver executables regardless of their owner",
-        'trusted += [program for name in DRIVERS for program in (self.state_dir / name).glob("*")]',
+        'trusted += [*(self.state_dir / name).glob("*") for name in DRIVERS]',
         "trusted += []",
         "unit/supervisor/test_layout.py",
     ),

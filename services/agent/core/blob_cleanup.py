@@ -67,7 +67,7 @@ def track_parts(
 
 def list_unneeded(blobs: Blobs, needed: Collection[str]) -> list[str]:
     """Return the unneeded images and stray blobs, oldest first."""
-    parts = {key for blob in blobs.values() for key in blob.parts}
+    parts = {*blob.parts for blob in blobs.values()}
     found = (key for key, blob in blobs.items() if key not in needed and (blob.parts or key not in parts))
     return sorted(found, key=lambda key: (blobs[key].modified_at, key))
 

@@ -67,8 +67,8 @@ def plan_cache_removals(
     """
     if not retention.is_known:
         return CacheRemovals()
-    needed = {name for key in retained for name in records.get(key, ())}
-    candidates = names if retention.is_urgent else names & {name for each in records.values() for name in each}
+    needed = {*records.get(key, ()) for key in retained}
+    candidates = names if retention.is_urgent else names & {*each for each in records.values()}
     only_used = used - needed
     return CacheRemovals(
         frozenset(candidates - needed - used),

@@ -76,7 +76,7 @@ def build_filter(machine: str) -> list[Instruction]:
         program += return_if(_IF_EQUAL, numbers[column], _EPERM)
     for numbers in (_CLONE, _UNSHARE):
         program += check_argument(numbers[column], return_if(_IF_SET, _CLONE_NEWUSER, _EPERM), _ALLOW)
-    families = [each for family in _SOCKET_FAMILIES for each in return_if(_IF_EQUAL, family, _ALLOW)]
+    families = [*return_if(_IF_EQUAL, family, _ALLOW) for family in _SOCKET_FAMILIES]
     return [*program, *check_argument(_SOCKET[column], families, _EAFNOSUPPORT), (_RETURN, 0, 0, _ALLOW)]
 
 

@@ -64,7 +64,7 @@ def get_task_network_namespace(bundle: TaskBundle) -> TaskNetworkNamespace | Non
     """Return a task's overlay network namespace, or None if the task uses the node's network."""
     if bundle.overlay is None or not bundle.overlay.namespace:
         return None
-    addresses = [address for each in bundle.attachments for address in each.addresses]
+    addresses = [*each.addresses for each in bundle.attachments]
     # Prefer an IPv4 address, because the node has routes only to the tasks' IPv4 addresses.
     return TaskNetworkNamespace(
         namespace=bundle.overlay.namespace, address=min(addresses, key=lambda address: ":" in address)

@@ -69,7 +69,7 @@ class BlobFiles:
         """Choose and delete blobs while no upload can add or lease one."""
         with self._lock():
             chosen = choose(self.scan())
-            for key in (key for each in chosen for key in each.blobs):
+            for key in (*each.blobs for each in chosen):
                 self._get_path(key).unlink(missing_ok=True)
         return chosen
 

@@ -126,7 +126,7 @@ class TaskDriverRegistry:
 
     def get_storage_directories(self) -> tuple[str, ...]:
         """Return the host directories in which the drivers store files."""
-        return tuple(each for loaded in self._loaded.values() for each in loaded.last_healthy.directories)
+        return tuple(*loaded.last_healthy.directories for loaded in self._loaded.values())
 
     def get_drivers_pending_recovery(self) -> list[_LoadedDriver]:
         """Return the healthy drivers that haven't listed their tasks yet."""

@@ -142,7 +142,7 @@ class TaskFirewall:
 
     async def _load_rules(self, *, verify: bool = False) -> None:
         async with self._lock:
-            wanted = {each for endpoints in self._endpoints.values() for each in endpoints}
+            wanted = {*endpoints for endpoints in self._endpoints.values()}
             if wanted == self._loaded and not (verify and wanted and await self._is_flushed()):
                 return
             self._loaded = None

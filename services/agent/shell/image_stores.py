@@ -103,7 +103,7 @@ class ImageStores:
         await self.scan()
         blobs, needs, usages = self.blobs, self._get_needs(), []
         unneeded = self._choose_unneeded(needs, blobs, is_urgent=retention.is_urgent) if needs else []
-        freeable = {key for each in unneeded for key in each.blobs}
+        freeable = {*each.blobs for each in unneeded}
         for root in self._files.list_roots():
             keys = {key for key in blobs if bool(get_key_stack(key)) == (root == self._files.stacks_root)}
             used, unused = (sum(blobs[key].size_bytes for key in each) for each in (keys, keys & freeable))
@@ -129,7 +129,7 @@ class ImageStores:
         needs = self._get_needs()
         if missing <= 0 or needs is None:
             return []
-        wanted = (key for image in needs.current for key in blob_cleanup.list_missing_parts(self.blobs, image))
+        wanted = (*blob_cleanup.list_missing_parts(self.blobs, image) for image in needs.current)
         if not request.is_whole_image and not any(key.endswith(f"/{request.blob}") for key in wanted):
             return []
         deleted = [

@@ -216,7 +216,7 @@ class LogArchive:
         if is_over_budget and budget < self._size_bytes_max and not self._is_disk_low:
             self._log.warning("deleting logs of removed tasks early because the disk is almost full")
         self._is_disk_low = budget < self._size_bytes_max and (is_over_budget or self._is_disk_low)
-        segments = [each for own in self._segments.values() for each in own] + ([] if new is None else [new])
+        segments = [*own for own in self._segments.values()] + ([] if new is None else [new])
         deleted = log_retention.select_segments_to_delete(
             segments, expired_before=self._clock.wall() - self._age_s, budget_bytes=budget
         )

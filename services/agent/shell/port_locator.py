@@ -54,7 +54,7 @@ class PortLocator:
 
 def list_listening_ports(pid: int) -> list[int]:
     """Return the TCP ports of this network namespace that a process or its descendants listen on."""
-    opened = {name for each in (pid, *find_descendant_pids(pid)) for name in list_open_files(Path("/proc", str(each)))}
+    opened = {*list_open_files(Path("/proc", str(each))) for each in (pid, *find_descendant_pids(pid))}
     return sorted({number for number, socket in list_listening_sockets("tcp") if socket in opened})
 
 

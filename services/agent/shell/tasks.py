@@ -263,10 +263,9 @@ class TaskRunner:
     def get_local_volumes_in_use(self) -> set[VolumeKey]:
         """Return the local volumes of unfinished tasks, other than background copies."""
         return {
-            key
+            *mounted_volumes(entry.task, entry.spec, self._node)
             for entry in self.entries.values()
             if not entry.machine.status.state.terminal and not is_background_copy(entry.spec.task)
-            for key in mounted_volumes(entry.task, entry.spec, self._node)
         }
 
     async def cancel_background_copies(self, key: VolumeKey) -> None:

@@ -148,7 +148,7 @@ class AcmeClient:
             finalize=parsed.finalize,
             certificate=parsed.certificate,
             problem=next(
-                (text for authorization in authorizations for text in _format_challenge_errors(authorization)),
+                (*_format_challenge_errors(authorization) for authorization in authorizations),
                 _format_error(parsed.error),
             ),
             unproven=tuple(

@@ -33,7 +33,7 @@ def build_history_table(
     points: Sequence[MetricsPoint], row_s: float, marks: Sequence[MetricsMark]
 ) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
     """Return the header and the rows for adjacent points, with a column for each custom metric and for the marks."""
-    names = sorted({name for point in points for name in point.metrics})
+    names = sorted({*point.metrics for point in points})
     time_format = ("%m-%d " if points[-1].at - points[0].at >= 86_400 else "") + (
         "%H:%M" if row_s >= 60 else "%H:%M:%S"
     )

@@ -73,7 +73,7 @@ def fit_table(rows: Sequence[Sequence[str]], width: int) -> FittedTable:
             else:
                 mark = f"[{numbers.setdefault(text, len(numbers) + 1)}]"
                 column[row] = f"{_cut(text, limit - len(mark) - 1)} {mark}" if limit >= _TEXT_WIDTH_MIN else mark
-    notes = [line for text, number in numbers.items() for line in _wrap(f"[{number}]", text, width)]
+    notes = [*_wrap(f"[{number}]", text, width) for text, number in numbers.items()]
     return FittedTable(columns, gap, notes, details)
 
 

@@ -103,7 +103,7 @@ class CommandGroup(Struct, frozen=True, kw_only=True):
     def load_commands(self) -> tuple[Command, ...]:
         modules = [self.module or f"swarmbus.cli.subcommands.{self.name.replace('-', '_')}"]
         modules += (part.subcommands[self.name] for part in load_parts(CommandsPart) if self.name in part.subcommands)
-        return tuple(command for module in modules for command in importlib.import_module(module).COMMANDS)
+        return tuple(*importlib.import_module(module).COMMANDS for module in modules)
 
     def find_command(self, arguments: list[str]) -> tuple[Command | None, list[str]]:
         """Return the command that the arguments select, if any, and its own arguments."""
@@ -238,7 +238,7 @@ _CORE_GROUPS = (
 def list_command_groups() -> tuple[CommandGroup, ...]:
     """Return the groups of the core and the features, in the order of the main help."""
     groups = list(_CORE_GROUPS)
-    for group in (each for part in load_parts(CommandsPart) for each in part.groups):
+    for group in (*part.groups for part in load_parts(CommandsPart)):
         earlier = (each.name == group.after if group.after else each.section == group.section for each in groups)
         groups.insert(max(index for index, is_earlier in enumerate(earlier) if is_earlier) + 1, group)
     others = sorted((each for each in groups if not each.section), key=lambda each: each.name)

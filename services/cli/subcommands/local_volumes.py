@@ -46,7 +46,7 @@ def _build_volume_row(name: str, entries: Sequence[LocalVolumeEntry], nodes: Nod
     volumes = [entry.volume for entry in entries]
     locations = [f"{get_volume_node_name(each, nodes)}{format_unavailable_suffix(each, nodes)}" for each in volumes]
     has_problem = any(format_unavailable_suffix(each, nodes) for each in volumes)
-    users = dict.fromkeys(user for entry in entries for user in entry.used_by)
+    users = dict.fromkeys(*entry.used_by for entry in entries)
     return (
         name,
         TableCell(", ".join(locations), TextStyle.WAITING if has_problem else TextStyle.PLAIN),

@@ -101,7 +101,7 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...]) -> tuple
         SpecVersionCollector(),  # Deletes unused task templates, after TaskReaper has deleted their tasks.
         SecretConfigVersionCollector(),  # Deletes unused secret and config versions, after their templates are deleted.
     )
-    feature_loops = [each for part in load_parts(LoopsPart) for each in part.loops]
+    feature_loops = [*part.loops for part in load_parts(LoopsPart)]
     assert {each.after for each in feature_loops} <= set(map(type, core_loops)), "a feature follows a loop of the core"
     loops: list[ControlLoop] = []
     for loop in core_loops:

@@ -217,7 +217,7 @@ class RouteStreams(_TableStreams[RouteTableBuilder]):
             return
         self._full_table = None
         shared = _SharedRoutes(table, len(self._view.nodes))
-        watchers = [each for streams in self._watchers.values() for each in streams.values()]
+        watchers = [*streams.values() for streams in self._watchers.values()]
         # A gateway rejects connections that are relayed to a task that it doesn't know yet. Busy gateways come next.
         first_nodes, groups = self.builder.nodes_with_new_backends, set[int | None]()
         watchers.sort(key=lambda each: (each.node not in first_nodes, each.group is not None))
@@ -311,5 +311,5 @@ class OverlayStreams(_TableStreams[OverlayTableBuilder]):
         A node that has acknowledged everything sent to it counts as having the newest version, because later changes
         didn't affect it.
         """
-        for watcher in (each for watchers in self._watchers.values() for each in watchers.values()):
+        for watcher in (*watchers.values() for watchers in self._watchers.values()):
             yield watcher.node, self.builder.epoch if watcher.acked_epoch >= watcher.sent_epoch else watcher.acked_epoch

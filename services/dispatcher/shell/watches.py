@@ -87,7 +87,7 @@ class WatchStreams:
                         found.append(_build_events_message(batch, events))
                 if len(found) >= limit:
                     break
-        return tuple(part for step in reversed(found[:limit]) for part in _split_message(step)), since
+        return tuple(*_split_message(step) for step in reversed(found[:limit])), since
 
     async def _iter_history_newest_first(self, search_terms: tuple[str, ...]) -> AsyncGenerator[AuditLogPage]:
         """Yield all transactions that may mention these IDs or names, newest first."""

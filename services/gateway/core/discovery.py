@@ -99,9 +99,8 @@ def build_metric_families(status: IngressStatus, routes: Iterable[Route]) -> lis
         ("answer", "answers", "Time from a complete HTTP request to the start of the task's response"),
     ):
         times = (
-            sample
+            *_iter_histogram_samples(getattr(task, attribute), status.latency_bounds_s, owner)
             for task, owner in zip(status.tasks, owners, strict=True)
-            for sample in _iter_histogram_samples(getattr(task, attribute), status.latency_bounds_s, owner)
         )
         found.append(build_metric_family(f"task_{name}_seconds", "histogram", text, times, *TASK_LABELS))
     return found

@@ -288,9 +288,7 @@ class PublishedPortTable:
 
     def list_backends(self) -> list[BackendTarget]:
         """Return every task that is in a route or still has connections."""
-        return [
-            target for port in self._ports.values() for target in port.pool.targets.values()
-        ] + self._removed_targets
+        return [*port.pool.targets.values() for port in self._ports.values()] + self._removed_targets
 
     def _track_removed_backend(self, target: BackendTarget) -> None:
         """Track a task that was removed from its route, for as long as it has connections."""

@@ -208,7 +208,7 @@ class DataPlaneWorkerPool:
             link.send(table)
         if self._routes and not self._is_running:
             self._start_workers()
-        options = (each for route in self._routes.values() for each in route.task_options or (route.ingress,))
+        options = (*(route.task_options or (route.ingress,)) for route in self._routes.values())
         self._names.set_required(any(each.transparent for each in options))
         self._open_routed_ports()
 

@@ -72,7 +72,7 @@ class AcceptedConnections:
         for connection in list(self._live):
             connection.start_drain("the listener is closing")
         if drain_s > 0:
-            calls = [call for connection in self._live for call in connection.get_pending_calls()]
+            calls = [*connection.get_pending_calls() for connection in self._live]
             if calls:
                 await asyncio.wait(calls, timeout=drain_s)
         for connection in list(self._live):

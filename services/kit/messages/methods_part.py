@@ -42,4 +42,4 @@ class MethodsPart(FeaturePart, frozen=True, kw_only=True):
 
 
 def list_feature_methods() -> tuple[FeatureMethod, ...]:
-    return tuple(method for part in load_parts(MethodsPart) for method in part.methods)
+    return tuple(*part.methods for part in load_parts(MethodsPart))

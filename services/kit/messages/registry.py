@@ -81,7 +81,7 @@ def list_declared_methods(module: ModuleType) -> list[Call[Any, Any] | Feed[Any,
     return [value for value in vars(module).values() if isinstance(value, Call | Feed | Cast)]
 
 
-_KIT_METHODS = tuple(method for module in PROTOCOL_MODULES for method in list_declared_methods(module))
+_KIT_METHODS = tuple(*list_declared_methods(module) for module in PROTOCOL_MODULES)
 # A feature can serve a method that the kit declares, if the core's client calls that method too.
 METHODS = (*_KIT_METHODS, *(method.call for method in list_feature_methods() if method.call not in _KIT_METHODS))
 BY_NAME = {method.name: method for method in METHODS}

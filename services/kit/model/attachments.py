@@ -123,10 +123,10 @@ def without_attachments(spec: ServiceSpec) -> ServiceSpec:
     if not ATTACHMENTS.is_set(spec):
         return spec
     attachments, container = list_attachments(spec), spec.task.container
-    names = {name for each in attachments for name in each.variables}
+    names = {*each.variables for each in attachments}
     first = {entry.partition("=")[0]: index for index, entry in reversed(list(enumerate(container.env)))}
     added = {index for name, index in first.items() if name in names}
-    labels = {label for each in attachments for label in each.container_labels} & {SECRET_VARIABLES_LABEL}
+    labels = {*each.container_labels for each in attachments} & {SECRET_VARIABLES_LABEL}
     container = replace(
         container,
         env=tuple(entry for index, entry in enumerate(container.env) if index not in added),

@@ -69,17 +69,17 @@ class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
 
 @cache
 def list_task_commands() -> tuple[tuple[str, ...], ...]:
-    return tuple(each for part in load_parts(ObjectsPart) for each in part.task_commands)
+    return tuple(*part.task_commands for part in load_parts(ObjectsPart))
 
 
 @cache
 def list_system_secret_types() -> tuple[SystemSecretType, ...]:
-    return tuple(each for part in load_parts(ObjectsPart) for each in part.system_secrets)
+    return tuple(*part.system_secrets for part in load_parts(ObjectsPart))
 
 
 @cache
 def _list_data_store_types() -> tuple[DataStoreType, ...]:
-    return tuple(each for part in load_parts(ObjectsPart) for each in part.data_stores)
+    return tuple(*part.data_stores for part in load_parts(ObjectsPart))
 
 
 def get_data_store_name(annotations: Annotations) -> str:
@@ -93,7 +93,7 @@ def get_volume_series(name: str) -> str:
 
 def list_rotation_notes(secret: Annotations) -> list[str]:
     name = get_data_store_name(secret)
-    notes = (x for each in _list_data_store_types() if each.label in secret.labels for x in each.rotation_notes.items())
+    notes = (*each.rotation_notes.items() for each in _list_data_store_types() if each.label in secret.labels)
     return [text.format(name=name) for suffix, text in notes if secret.name == name + suffix]
 
 
@@ -109,12 +109,12 @@ def list_public_resource_kinds() -> frozenset[str]:
 
 @cache
 def list_shared_resource_kinds() -> frozenset[str]:
-    return frozenset(kind for part in load_parts(ObjectsPart) for kind in part.shared_resource_kinds)
+    return frozenset(*part.shared_resource_kinds for part in load_parts(ObjectsPart))
 
 
 @cache
 def list_sensitive_labels() -> frozenset[str]:
-    return frozenset(label for part in load_parts(ObjectsPart) for label in part.sensitive_labels)
+    return frozenset(*part.sensitive_labels for part in load_parts(ObjectsPart))
 
 
 def has_leader_label(annotations: Annotations) -> bool:
@@ -134,7 +134,7 @@ def _list_temporary_labels() -> frozenset[str]:
 
 @cache
 def list_private_resource_kinds() -> frozenset[str]:
-    of_features = (kind for part in load_parts(ObjectsPart) for kind in part.private_resource_kinds)
+    of_features = (*part.private_resource_kinds for part in load_parts(ObjectsPart))
     return frozenset((LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND, *of_features))
 
 

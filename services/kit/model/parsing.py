@@ -143,7 +143,7 @@ def combine_listen_addresses(given: Iterable[PortConfig]) -> tuple[PortConfig, .
         if index == len(found) or not (found[index].ingress.addresses or each.ingress.addresses):
             found.append(each)
             continue
-        both = dict.fromkeys(x for one in (found[index], each) for x in one.ingress.addresses or ANY_ADDRESSES)
+        both = dict.fromkeys(*(one.ingress.addresses or ANY_ADDRESSES) for one in (found[index], each))
         if any(ANY_ADDRESSES[":" in address] in both for address in both.keys() - ANY_ADDRESSES):
             found.append(each)
         else:

@@ -69,7 +69,7 @@ def list_enforced_ports(spec: ServiceSpec) -> list[PortConfig]:
 
 def list_changed_protections(old: ServiceSpec, new: ServiceSpec) -> list[ProtectionChange]:
     """Return each protection that a port's successor lacks, or has with another value."""
-    return list(dict.fromkeys(each for pair in _pair_ports(old, new) for each in _compare(pair.covered, pair.result)))
+    return list(dict.fromkeys(*_compare(pair.covered, pair.result) for pair in _pair_ports(old, new)))
 
 
 def list_removed_protections(old: ServiceSpec, new: ServiceSpec) -> list[ProtectionChange]:
@@ -80,7 +80,7 @@ def list_removed_protections(old: ServiceSpec, new: ServiceSpec) -> list[Protect
     """
     old = old if MAINTENANCE_LABEL in new.annotations.labels else without_maintenance(old)
     pairs = ((each.own if each.result.ingress.public else each.covered, each.result) for each in _pair_ports(old, new))
-    return list(dict.fromkeys(each for pair in pairs for each in _list_removals(*pair)))
+    return list(dict.fromkeys(*_list_removals(*pair) for pair in pairs))
 
 
 def is_taken_over(held: PortConfig, ports: Iterable[PortConfig]) -> bool:
@@ -92,7 +92,7 @@ def is_taken_over(held: PortConfig, ports: Iterable[PortConfig]) -> bool:
 def list_protections_lost_in_move(covered: Iterable[PortConfig], taker: ServiceSpec) -> list[ProtectionChange]:
     """Return the protections that are missing on the ports that another service takes over."""
     pairs = product(covered, list_enforced_ports(taker))
-    return [each for held, wanted in pairs if is_taken_over(held, [wanted]) for each in _list_removals(held, wanted)]
+    return [*_list_removals(held, wanted) for held, wanted in pairs if is_taken_over(held, [wanted])]
 
 
 def build_removal_error(service: str, removed: Iterable[ProtectionChange]) -> FailedPrecondition:

@@ -38,7 +38,7 @@ class BackupContent(Struct, frozen=True, kw_only=True):
 def assemble_backup_content(parts: Sequence[BackupItem]) -> BackupContent:
     """Return the combined content of the parts. Raises FailedPrecondition if they are incomplete or inconsistent."""
     first = parts[0]
-    stored = tuple(each for part in parts for each in part.objects)
+    stored = tuple(*part.objects for part in parts)
     if len(stored) != first.total or any(part.version != first.version for part in parts):
         raise FailedPrecondition(f"the backup has {len(stored)} of {first.total} objects, or mixes several versions")
     try:

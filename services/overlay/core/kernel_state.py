@@ -299,8 +299,8 @@ def _find_unregistered_peers(
 
 def list_task_addresses(service: OverlayService, tasks: Mapping[TaskId, OverlayTask]) -> tuple[str, ...]:
     """Return the addresses of a service's tasks on the service's network."""
-    attachments = (each for task_id in service.tasks if task_id in tasks for each in tasks[task_id].networks)
-    return tuple(address for each in attachments if each.network_id == service.network_id for address in each.addresses)
+    attachments = (*tasks[task_id].networks for task_id in service.tasks if task_id in tasks)
+    return tuple(*each.addresses for each in attachments if each.network_id == service.network_id)
 
 
 def _iter_virtual_ip_backends(

@@ -214,11 +214,10 @@ def local_task_rules(addresses: Iterable[str]) -> str:
     """Return the overlay namespace's rules for the complete set of local task addresses."""
     own = sorted(addresses)
     lines = [
-        line
-        for family in FAMILIES
-        for line in _build_set_replacement(
+        *_build_set_replacement(
             family, "itself", [f"{each} . {each}" for each in own if get_address_family(each) == family]
         )
+        for family in FAMILIES
     ]
     return "\n".join(lines)
 

@@ -254,12 +254,7 @@ class OverlayApp:
         removed_addresses = await task_namespaces.remove(task)
         # Keep the routes of addresses that another task uses. A task on a new network with the same subnet may already
         # have the same address.
-        taken = {
-            each
-            for other, request in self._known.joined.items()
-            if other != task
-            for each in _get_task_addresses(request)
-        }
+        taken = {*_get_task_addresses(request) for other, request in self._known.joined.items() if other != task}
         await self._kernel.route_from_node([each for each in removed_addresses if each not in taken], remove=True)
 
     async def _handle_status(self, context: Context, request: Empty) -> overlay.OverlayStatus:
@@ -441,4 +436,4 @@ class OverlayApp:
 
 
 def _get_task_addresses(request: overlay.JoinNetworks) -> list[str]:
-    return [address for each in request.networks for address in each.addresses]
+    return [*each.addresses for each in request.networks]

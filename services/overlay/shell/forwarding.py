@@ -61,4 +61,4 @@ async def _read_blocked_devices() -> tuple[str, ...]:
         listing = json.loads(await run("nft", "-j", "list", "set", "ip", FORWARDING, CLOSED))
     except SystemCommandFailed:
         return ()
-    return tuple(name for entry in listing["nftables"] for name in entry.get("set", {}).get("elem", ()))
+    return tuple(*entry.get("set", {}).get("elem", ()) for entry in listing["nftables"])

@@ -226,7 +226,7 @@ def _resource_requirements_to_json(requirements: specs.ResourceRequirements, pid
 
 def resources_to_json(amount: specs.Resources) -> Json:
     return docker.spec_section_to_json(
-        RESOURCES, amount, generic=[each for item in amount.generic for each in _generic_resource_to_json(item)]
+        RESOURCES, amount, generic=[*_generic_resource_to_json(item) for item in amount.generic]
     )
 
 

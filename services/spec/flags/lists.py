@@ -203,7 +203,7 @@ def _apply_env_flags(reading: ErrorCollector, env: Iterable[str], flags: argpars
     overrides them, as a variable of ``swarmctl env`` does.
     """
     by_name: dict[str, str] = {}
-    lines = [line for name in flags.env_file for line in read_env_file_lines(reading, name, "--env-file")]
+    lines = [*read_env_file_lines(reading, name, "--env-file") for name in flags.env_file]
     for line in (*lines, *flags.env_add):
         name, equals, _ = line.partition("=")
         if equals or not name:

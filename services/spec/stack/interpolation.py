@@ -40,7 +40,7 @@ class Variables(Mapping[str, str]):
     def __init__(self, *layers: Mapping[str, str]) -> None:
         first = layers[0]
         self._layers: tuple[Mapping[str, str], ...] = tuple(
-            each for layer in layers for each in (layer._layers if isinstance(layer, Variables) else (layer,))
+            *(layer._layers if isinstance(layer, Variables) else (layer,)) for layer in layers
         )
         self.lookups: set[tuple[str, str | None]] = first.lookups if isinstance(first, Variables) else set()
         """Each requested name with its result, including the requests to variables that extend these."""
@@ -53,7 +53,7 @@ class Variables(Mapping[str, str]):
         return value
 
     def __iter__(self) -> Iterator[str]:
-        return iter(dict.fromkeys(name for layer in self._layers for name in layer))
+        return iter(dict.fromkeys(*layer for layer in self._layers))
 
     def __len__(self) -> int:
         return sum(1 for _ in self)

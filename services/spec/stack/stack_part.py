@@ -94,14 +94,14 @@ class StackPart(FeaturePart, frozen=True, kw_only=True):
 
 @cache
 def list_service_extensions() -> tuple[ServiceExtension, ...]:
-    return tuple(each for part in load_parts(StackPart) for each in part.service_extensions)
+    return tuple(*part.service_extensions for part in load_parts(StackPart))
 
 
 @cache
 def list_service_providers() -> tuple[ServiceProvider, ...]:
-    return tuple(each for part in load_parts(StackPart) for each in part.service_providers)
+    return tuple(*part.service_providers for part in load_parts(StackPart))
 
 
 @cache
 def list_volume_extensions() -> tuple[VolumeExtension, ...]:
-    return tuple(each for part in load_parts(StackPart) for each in part.volume_extensions)
+    return tuple(*part.volume_extensions for part in load_parts(StackPart))

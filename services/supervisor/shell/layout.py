@@ -96,7 +96,7 @@ class Layout:
         """
         self._make_private()
         trusted = [self.state_dir / name for name in ("", *dict(DIRECTORIES), *DRIVERS)]
-        trusted += [program for name in DRIVERS for program in (self.state_dir / name).glob("*")]
+        trusted += [*(self.state_dir / name).glob("*") for name in DRIVERS]
         inside = {find_ownership_problem(path, below=self.state_dir) for path in trusted}
         above = {find_ownership_problem(path, is_shared=True) for path in (self.state_dir.parent, *others)}
         is_node = (self.certificates / "swarm-node.crt").exists()

@@ -43,7 +43,7 @@ def build_chart_data(history: ServiceMetrics, spec: ServiceSpec, *, range_s: flo
     start = (math.ceil(until / step_s) - count) * step_s
     by_index = {math.floor((point.at - start) / step_s): point for point in history.points}
     points = [by_index.get(index, MetricsPoint(at=0.0)) for index in range(count)]
-    names = sorted({*spec.metrics, *(name for point in points for name in point.metrics)})
+    names = sorted({*spec.metrics, *(*point.metrics for point in points)})
     return {
         "start": start,
         "step": step_s,

@@ -101,7 +101,7 @@ def build_storage_view(
         "secrets": [_secret_or_config_to_json(each, used["secret", each.name.lower()]) for each in present],
         "configs": [_secret_or_config_to_json(each, used["config", each.name.lower()]) for each in configs],
         "certificates": _build_certificate_statuses(
-            storage, services, {name for some in tls_secrets.values() for name in some}, issues
+            storage, services, {*some for some in tls_secrets.values()}, issues
         ),
     }
 
@@ -226,7 +226,7 @@ def _build_certificate_statuses(
     """Return the status of the certificate in each TLS secret in use: issued, pending, or failed."""
     secrets_by_name = {each.name.lower(): each for each in storage.secrets if not each.superseded_by}
     orders = {each.secret.lower(): each for each in storage.orders}
-    ordered = {secret for service in services for secret in get_acme_hosts_by_secret(service.spec)}
+    ordered = {*get_acme_hosts_by_secret(service.spec) for service in services}
     warnings = {issue.id: issue.text for issue in issues if issue.kind == "certificate"}
     found: Json = {}
     for name in secret_names:

@@ -81,7 +81,7 @@ class DashboardHandlers:
             *RegistryLoginHandlers(context).routes(),
             ("POST", "/ui/shell", self._terminals.issue_session_ticket),
             ("GET", f"{TICKETS}{{ticket}}", self._terminals.open),
-            *(route for part in load_parts(WebPart) for route in part.create_routes(context, owner)),
+            *(*part.create_routes(context, owner) for part in load_parts(WebPart)),
             ("GET", "/ui/{name}", self.serve_static_file),
         )
 

@@ -301,7 +301,7 @@ def select_host_volumes(volumes: Sequence[LocalVolume]) -> tuple[str, ...]:
         for each in volumes
         if each.driver == LOCAL and not (each.options or {}).get("device")
     }
-    redirected = select_redirected(path for paths in plain.values() for path in paths)
+    redirected = select_redirected(*paths for paths in plain.values())
     return tuple(each.name for each in volumes if each.name not in plain or redirected.intersection(plain[each.name]))
 
 

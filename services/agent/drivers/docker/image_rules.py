@@ -78,7 +78,7 @@ def select_removable(
         if not any(each.is_built_on(image) for each in foreign)
     }
     ancestors = {each: list(_iter_ancestors(images, each)) for each in images}
-    unused -= {ancestor for each in images.keys() - unused for ancestor in ancestors[each]}
+    unused -= {*ancestors[each] for each in images.keys() - unused}
     return [images[each] for each in sorted(unused, key=lambda each: (-len(ancestors[each]), each))]
 
 

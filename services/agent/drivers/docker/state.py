@@ -332,7 +332,7 @@ class InspectedContainer(msgspec.Struct, frozen=True):
         """Return whether the container has a host port on an address that is neither ``addr`` nor one of ``ports``."""
         bound = (self.host_config.ports or {}).items()
         hosts = {each.ip for key, bindings in bound for each in bindings or () if not self.is_hidden(key, each)}
-        requested = {each for need in ports for each in need.addresses}
+        requested = {*need.addresses for need in ports}
         return bool(hosts - {"", addr, *ANY_ADDRESSES, *requested})
 
     @property
@@ -415,7 +415,7 @@ def _find_binding(
     need: PortNeed, ports: tuple[PortNeed, ...], bindings: list[HostPortBinding]
 ) -> HostPortBinding | None:
     """Return the binding that was created for a port, among those of its target."""
-    others = {address for each in ports for address in each.addresses} - {*need.addresses}
+    others = {*each.addresses for each in ports} - {*need.addresses}
     return min(bindings, key=lambda each: (each.port != str(need.fixed_port), each.ip in others), default=None)
 
 

@@ -53,7 +53,7 @@ def add_link_targets(paths: Iterable[Path]) -> tuple[Path, ...]:
 
 def may_use_path(container: ContainerSpec, directory: Path) -> bool:
     """Return whether any text in a spec, even a URL, could refer to a directory. This never grants access."""
-    names = (name for text in _list_texts(container) for name in _POSSIBLE_PATH.findall(text))
+    names = (*_POSSIBLE_PATH.findall(text) for text in _list_texts(container))
     return any(path.is_relative_to(directory) for path in _to_paths(names))
 
 

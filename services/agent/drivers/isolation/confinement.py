@@ -152,7 +152,7 @@ def build_confined_sandbox_command(
         target = Path(normalize_mount_target(mount))
         if mount.type is MountType.TMPFS:
             args += [*parent_directory_args(target), *build_tmpfs_args(mount, str(target))]
-    shared = (path for pattern in _SHARED_FILES for path in sorted(Path("/etc").glob(pattern)))
+    shared = (*sorted(Path("/etc").glob(pattern)) for pattern in _SHARED_FILES)
     for path in (*software, *shared, Path("/sys/devices/system/cpu")):
         args += _build_read_only_args(path)
     for name in _OWN_FILES:

@@ -60,7 +60,7 @@ def expose_paths_args(
     ``hidden`` are the node's state directories, which the caller covers. Only their parents become accessible.
     """
     exposed: dict[Path, None] = {}
-    opened = {each for state in hidden for each in access.list_private_directories(state.parent)[-1:]}
+    opened = {*access.list_private_directories(state.parent)[-1:] for state in hidden}
     for path in named:
         directory = path if path.is_dir() else path.parent
         private = access.list_private_directories(directory)
@@ -91,7 +91,7 @@ def expose_paths_args(
 def _expose_exact_paths(
     access: TaskAccess, paths: Iterable[Path], mounted: set[Path], opened: set[Path], hidden: Iterable[Path]
 ) -> Iterator[str]:
-    for path in sorted({step for each in paths for step in list_resolution_steps(each)}):
+    for path in sorted({*list_resolution_steps(each) for each in paths}):
         # A mount above the path has already bypassed the private directories above that mount.
         top = next((each for each in (path, *path.parents) if each in mounted), Path("/"))
         private = [each for each in access.list_private_directories(path.parent) if each.is_relative_to(top)]

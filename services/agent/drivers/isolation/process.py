@@ -105,7 +105,7 @@ def _find_named_private_directory(bundle: TaskBundle) -> Path | None:
     uid = owner_of_data(bundle)
     access = TaskAccess(User(uid, uid))
     for path in _list_named_paths(bundle):
-        private = [each for step in list_resolution_steps(path) for each in access.list_private_directories(step)]
+        private = [*access.list_private_directories(step) for step in list_resolution_steps(path)]
         if not private or any(map(_is_planted, list_path_components(path))):
             continue
         if not any(map(path.is_relative_to, list_installation_paths())) or not path_exposure.can_create_mount_views():
@@ -182,7 +182,7 @@ def check_files_reachable(container: ContainerSpec, access: TaskAccess, state_di
     candidates = [found for each in path.split(":") if (found := find_host_program(container, each))]
     if candidates and all(any(map(access.list_private_directories, each)) for each in candidates):
         needed += candidates[0]
-    steps = (step for each in needed for step in list_resolution_steps(each))
+    steps = (*list_resolution_steps(each) for each in needed)
     private = sorted({str(each) for step in steps for each in access.list_private_directories(step.parent)})
     if private and not path_exposure.can_create_mount_views():
         raise Rejected(

@@ -290,7 +290,7 @@ class FileKeeper:
 
     async def _keep(self, entry: ManagedTask) -> None:
         record = self.store.records.get(entry.task.id) or describe_task(entry.task, entry.spec, self._clock.wall())
-        whole = {path for move in self._list_moves(record) for path in move.paths}
+        whole = {*move.paths for move in self._list_moves(record)}
         if record.moves:  # Some of the task's files are now also those of a volume.
             return
         with suppress(api.TaskGone, FileNotFoundError):
@@ -300,7 +300,7 @@ class FileKeeper:
         entry.is_retained = True
 
     async def _enforce_limits(self) -> None:
-        named = {source for each in self._tasks.entries.values() for source in read_move(each.spec.task).sources}
+        named = {*read_move(each.spec.task).sources for each in self._tasks.entries.values()}
         needed = {key for key, record in self.store.records.items() if key in named and self._list_moves(record)}
         try:
             await _run_to_end(lambda: self.store.enforce_limits(self._clock.wall(), needed))

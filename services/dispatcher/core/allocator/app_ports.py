@@ -76,5 +76,5 @@ def _is_generated(service: Service, port: PortConfig, https: PortConfig) -> bool
 
 
 def _is_shared(view: StoreView, service: Service, port: PortConfig) -> bool:
-    others = (x for each in view.services.values() if each.id != service.id for x in get_published_ports(each))
+    others = (*get_published_ports(each) for each in view.services.values() if each.id != service.id)
     return any((each.published_port, each.protocol) == (port.published_port, port.protocol) for each in others)

@@ -40,11 +40,7 @@ def allocate_ipam_ranges(state: StoreState, spec: NetworkSpec) -> tuple[IpamConf
         return ()
     cluster = state.cluster
     config = NetworkingConfig() if cluster is None else cluster.spec.networking
-    taken = [
-        subnet
-        for ranges in (spec.ipam, *(each.ipam for each in state.networks.values()))
-        for subnet in _iter_ipv4_subnets(ranges)
-    ]
+    taken = [*_iter_ipv4_subnets(ranges) for ranges in (spec.ipam, *(each.ipam for each in state.networks.values()))]
     needs_one = not any(":" not in each.subnet for each in spec.ipam)
     wanted = (IpamConfig(), *spec.ipam) if needs_one else spec.ipam
     found: list[IpamConfig] = []
@@ -108,7 +104,7 @@ def _iter_ranges_to_avoid(view: StoreView) -> Iterator[Iterable[IPv4Network]]:
     The ranges around the nodes' addresses may contain DNS servers or databases, which tasks couldn't reach if a new
     network used the same addresses. Docker Swarm allocates its next subnets right after those that it has.
     """
-    used = {each for node in view.nodes.values() for each in HOST_SUBNETS.read(node)}
+    used = {*HOST_SUBNETS.read(node) for node in view.nodes.values()}
     narrow = {each for each in used if each.prefixlen >= NEARBY_PREFIX_LENGTH}
     addresses = (*_node_addresses(view), *(each.network_address for each in narrow))
     nearby = {IPv4Network((address, NEARBY_PREFIX_LENGTH), strict=False) for address in addresses}

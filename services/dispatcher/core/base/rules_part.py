@@ -91,7 +91,7 @@ def get_system_task_rules(service: Service) -> SystemTaskRules:
 
 @cache
 def _load_system_task_rules() -> Mapping[type[SystemTask], SystemTaskRules]:
-    return {kind: rules for part in load_parts(RulesPart) for kind, rules in part.system_tasks.items()}
+    return {**part.system_tasks for part in load_parts(RulesPart)}
 
 
 @cache

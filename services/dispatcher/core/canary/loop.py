@@ -104,9 +104,9 @@ class CanaryLoop:
                 for service_id in hosting:
                     if (observation := self._releases[service_id]) is not None:
                         observation.discard_evidence()
-            return [key for service_id in self._releases for key in self._mark_slots_stale(service_id)]
+            return [*self._mark_slots_stale(service_id) for service_id in self._releases]
         if isinstance(obj, Resource):
-            return [key for service_id in list_changed_holds(event) for key in self._mark_slots_stale(service_id)]
+            return [*self._mark_slots_stale(service_id) for service_id in list_changed_holds(event)]
         assert isinstance(obj, Service)
         canary, old = get_canary_status(obj), event.old
         if canary is not None:

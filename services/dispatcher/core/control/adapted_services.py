@@ -194,7 +194,7 @@ def _adapt_ports(spec: ServiceSpec, nodes: Sequence[Node], notes: list[Note]) ->
         old = effective_port(port, spec.annotations.labels).ingress
         subject = f"port {port.published_port or port.target_port} of service {spec.annotations.name}"
         selected = _keep_satisfiable(old.nodes, nodes, ())
-        addresses = tuple(dict.fromkeys(new for each in old.addresses for new in _translate_address(each, nodes)))
+        addresses = tuple(dict.fromkeys(*_translate_address(each, nodes) for each in old.addresses))
         remedy = suggest("review the port, and change it in the stack file before you deploy")
         if selected != old.nodes:
             notes.append(Note(text=f"{subject} is no longer limited to {', '.join(old.nodes)}", remedy=remedy))

@@ -109,9 +109,7 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
     would be deleted immediately as unused.
     """
     tables = dict(frozen.tables)
-    first = [
-        obj for table in tables if table not in _WITH_SERVICE | _RESTORED_LAST for obj in _sort_by_id(tables[table])
-    ]
+    first = [*_sort_by_id(tables[table]) for table in tables if table not in _WITH_SERVICE | _RESTORED_LAST]
     old: dict[str, Secret | Config] = {
         obj.id: obj for obj in first if isinstance(obj, Secret | Config) and obj.superseded_by is not None
     }
@@ -124,7 +122,7 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
             continue
         service = _with_serving_version(state, stored)
         specs = (spec for spec in (service.spec, service.previous_spec) if spec is not None)
-        references = (object_id for spec in specs for object_id in iter_secret_and_config_ids(spec.task.container))
+        references = (*iter_secret_and_config_ids(spec.task.container) for spec in specs)
         used = [old.pop(object_id) for object_id in references if object_id in old]
         groups.append((*used, *_finished_job_tasks(state, service), service))
     parts = load_parts(RulesPart)

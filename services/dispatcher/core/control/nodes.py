@@ -122,7 +122,7 @@ def _suggest_volume_remedy(view: StoreView, node: Node) -> str:
     if remedy := _suggest_finishing_move(view, node):
         return remedy
     pinned = [each for each in view.local_volumes.values() if each.node_id == node.id and each.kept]
-    if users := {name for each in pinned for name in list_users_after_return(view, each) or ()}:
+    if users := {*(list_users_after_return(view, each) or ()) for each in pinned}:
         return f"its stack has returned to Docker Swarm, so remove the services that still use it: {format_name_list(users)}"
     return _MOVE_VOLUMES_HINT + (", which deletes no Docker volume" if any(x.held.engine for x in pinned) else "")
 

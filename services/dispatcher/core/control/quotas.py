@@ -171,7 +171,7 @@ def _limit_stopping_tasks(state: StoreState, result: RequestResult) -> None:
         updated = [
             old for old in updated if needs_task_update(old.spec, item.spec) or old.job_status != item.job_status
         ]
-    for quota in dict.fromkeys(each for old in updated for each in _find_stack_quotas(state, get_stack_name(old))):
+    for quota in dict.fromkeys(*_find_stack_quotas(state, get_stack_name(old)) for old in updated):
         if QuotaUsageMeter(state, state.templates.values()).backlog(quota):
             raise FailedPrecondition(
                 f"cannot replace more tasks: quota exceeded: too many tasks of {quota.stack} are stopping. Wait until they exit"
@@ -221,7 +221,7 @@ def check_deployment_quotas(view: StoreState, request: CheckQuotasRequest) -> Sl
 
     def describe_violations(names: Iterable[str]) -> list[str]:
         ordered = [payloads, *(changes[name] for name in names)]
-        return [line for quota in quotas for line in _describe_exceeded_limits(quota, meter, ordered)]
+        return [*_describe_exceeded_limits(quota, meter, ordered) for quota in quotas]
 
     if not describe_violations(changes):
         return CheckQuotasReply()

@@ -37,7 +37,7 @@ def rebalance(
         raise InvalidArgument.at("at_once", "is out of range", value=str(request.at_once), hint=hint)
     cluster = find_cluster(view, "")
     services = _select_services_to_rebalance(view, request.services)
-    in_progress = [task for service in services for task in _replacement_tasks(view, service)]
+    in_progress = [*_replacement_tasks(view, service) for service in services]
     limit = PARALLELISM_MAX
     if not request.plan:
         limit = max(0, (request.at_once or cluster.spec.scheduling.moves_max or 1) - len(in_progress))

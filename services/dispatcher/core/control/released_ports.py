@@ -87,7 +87,7 @@ def track_released_ports(view: StoreView, request: object, result: RequestResult
     newest = sorted(filter(wanted.get, wanted), key=lambda key: -wanted[key][0].released_at)
     expired = [key for key, ports in records.items() if not ports or now - ports[0].released_at >= RETENTION_S]
     wanted |= dict.fromkeys([key for key in (*newest[RECORDS_MAX:], *expired) if key != service.id][:REMOVALS_MAX], ())
-    ops = (op for key, ports in wanted.items() for op in _build_writes(view, key, ports))
+    ops = (*_build_writes(view, key, ports) for key, ports in wanted.items())
     return replace(result, ops=(*result.ops, *ops))
 
 

@@ -74,4 +74,4 @@ def get_system_task_health(service: Service) -> SystemTaskHealth:
 
 @cache
 def _load_system_task_health() -> Mapping[type[SystemTask], SystemTaskHealth]:
-    return {kind: health for part in load_parts(HealthPart) for kind, health in part.system_tasks.items()}
+    return {**part.system_tasks for part in load_parts(HealthPart)}

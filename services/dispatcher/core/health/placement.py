@@ -158,10 +158,7 @@ class PlacementAnalyzer:
             return None
         row = best[1]
         lacks = [
-            reason_text
-            for reason, bits in passing
-            if not bits >> row & 1
-            for reason_text in _describe_unmet_requirements(fleet, group, row, reason)
+            *_describe_unmet_requirements(fleet, group, row, reason) for reason, bits in passing if not bits >> row & 1
         ]
         node_id = NodeId(best[0][2])
         return NearestMiss(node_id=node_id, node_name=get_node_name(self._view, node_id), lacks=tuple(lacks))

@@ -46,7 +46,7 @@ def find_service_site_issues(context: IssueContext, service: Service) -> Iterato
         return
     tasks = filter(is_task_active, context.state.tasks.get_service_tasks(service.id).values())
     nodes = filter(None, map(context.state.nodes.get, sorted({each.node_id for each in tasks if each.node_id})))
-    if cause := next((each for node in nodes if get_site(node) for each in find_site_issues(context, node)), None):
+    if cause := next((*find_site_issues(context, node) for node in nodes if get_site(node)), None):
         text = f"service {service.name} has tasks that some nodes cannot reach: {cause.text}"
         issue = build_service_issue("service", service, WARN, text, "site", remedy=get_remedy(cause))
         yield replace(issue, caused_by=cause.caused_by or cause.key)

@@ -113,7 +113,7 @@ class _Problem(NamedTuple):
 def find_task_issue(context: IssueContext, service: Service) -> Issue | None:
     """Return the issue of a service's tasks, if they have one. It describes the most common problem."""
     detectors = (_find_tasks_on_failed_nodes, _find_failures, _find_unrouted_tasks)
-    found = [each for detect in detectors for each in detect(context, service)]
+    found = [*detect(context, service) for detect in detectors]
     problems = (
         [each for each in found if not each.is_planned]
         or list(islice(_find_overdue_starts(context, service), 1))

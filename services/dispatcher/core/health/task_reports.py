@@ -67,9 +67,9 @@ def find_unsaved_database_issues(context: IssueContext, service: Service) -> Ite
     own = [files.mark_superseded(x, service) for _, x in reported if x.service_name == service.name]
     if any(each.missing_paths for each in own) and _has_declined_volume(context, own[0].stack):
         own = [each for each in own if any(path.has_database for path in each.paths)]
-    written = [path for each in own if not each.retained_at for path in each.missing_paths]
+    written = [*each.missing_paths for each in own if not each.retained_at]
     issue = partial(build_service_issue, "service", service, WARN)
-    if paths := sorted({path for _, found in results for path in found})[:WARNINGS_MAX]:
+    if paths := sorted({*found for _, found in results})[:WARNINGS_MAX]:
         text = f"service {service.name} wrote the SQLite database {', '.join(paths)} outside a volume"
         text += ", so a task on another node would start without it"
         databases = [path for each in own for path in each.paths if path.has_database]
@@ -132,5 +132,5 @@ def _format_logs_remedy(service: Service) -> Remedy:
 
 def _build_reported_remedy(context: IssueContext, service: Service, text: str) -> Remedy:
     """Return a task's advice. It has commands only if the leader builds the same advice for this service."""
-    known = (each for part in load_parts(HealthPart) for each in part.list_report_remedies(context.view, service))
+    known = (*part.list_report_remedies(context.view, service) for part in load_parts(HealthPart))
     return suggest("the service suggests: ", next((each for each in known if each.text == text), text))

@@ -98,7 +98,7 @@ def why_stack(context: IssueContext, stack: str) -> Iterator[WhyReply]:
         notes=(
             *get_stack_history().describe_progress(context.view, stack),
             *describe_active_operations(context, stack=stack),
-            *(note for part in load_parts(HealthPart) for note in part.describe_stack(context, stack)),
+            *(*part.describe_stack(context, stack) for part in load_parts(HealthPart)),
         ),
     )
 
@@ -125,7 +125,7 @@ def why(context: IssueContext, ref: str) -> WhyReply:
             *explain_canary(view, obj, context.canaries, now),
             *explain_scaling(view, obj, context.autoscaler, now),
             *explain_limited_ports(context, obj),
-            *(note for part in load_parts(HealthPart) for note in part.describe_service(context, obj)),
+            *(*part.describe_service(context, obj) for part in load_parts(HealthPart)),
         )
     elif isinstance(obj, Node) and (downtime := find_recent_downtime(obj, now)):
         notes = (describe_return(obj, downtime),)

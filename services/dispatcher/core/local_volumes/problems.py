@@ -112,7 +112,7 @@ def tasks_waiting_for_node(view: StoreView, node_id: NodeId) -> Iterator[Task]:
 def find_volume_problems(view: StoreView) -> tuple[VolumeProblem, ...]:
     """Return the volumes that are unavailable, and those with several copies that a user must choose between."""
     waiting = [*_blocked_task_problems(view), *_blocked_wake_problems(view)]
-    named = {volume for each in waiting for volume in each.volume.split(", ")}
+    named = {*each.volume.split(", ") for each in waiting}
     idle = (each for each in view.local_volumes.values() if each.kept and each.held.made_at and each.name not in named)
     return (
         *waiting,

@@ -44,7 +44,7 @@ def find_hosts_record(view: StoreView) -> Resource | None:
 def read_absent_ids(objects: Iterable[Object]) -> set[NodeId]:
     """Return the absent hosts of the record, if it is among these objects."""
     records = (each for each in objects if isinstance(each, Resource) and _RECORDS.get_key(each))
-    return {node for each in records for node in msgspec.json.decode(each.spec.payload, type=RestoredHosts).absent}
+    return {*msgspec.json.decode(each.spec.payload, type=RestoredHosts).absent for each in records}
 
 
 def record_absent_hosts(

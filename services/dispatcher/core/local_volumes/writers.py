@@ -118,7 +118,7 @@ def index_writers(view: StoreView, services: Iterable[Service]) -> Writers:
 def list_conflicts(server: Server, writers: Writers) -> Iterator[Service]:
     """Yield the other services that run a database server on the same files."""
     service = server.service
-    for other in dict.fromkeys(each for data in server.files.all_data for each in writers.get(data, ())):
+    for other in dict.fromkeys(*writers.get(data, ()) for data in server.files.all_data):
         if (
             other.service.id != service.id
             # The services of a migration are created on standby, and must be rejected before anything is stopped.

@@ -134,7 +134,7 @@ class TaskRestartLoop:
         if isinstance(obj, Node) and (event.new is None or not can_node_keep_tasks(obj)):
             concerned = [task.id for task in view.tasks_of_node(obj.id).values() if is_task_active(task)]
             slot_keys = map(_service_and_slot_key, view.tasks_of_node(obj.id).values())
-            return concerned + [each for slot_key in slot_keys for each in self._waiting.get(slot_key, ())]
+            return concerned + [*self._waiting.get(slot_key, ()) for slot_key in slot_keys]
         return ()
 
     def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:

@@ -179,10 +179,10 @@ def _find_unused_stack_objects(
     """Yield the remaining objects of a stack that has no services, except those that are still in use."""
     specs = list(_iter_current_and_previous_specs(view))
     networks = {use.target for spec in specs for use in spec.task.networks}
-    payloads = {each for spec in specs for each in iter_secret_and_config_ids(spec.task.container)}
+    payloads = {*iter_secret_and_config_ids(spec.task.container) for spec in specs}
     payloads |= {secret.secret_id for volume in view.volumes.values() for secret in volume.spec.secrets}
-    port_secrets = {name for spec in specs for name in get_port_secret_names(spec)}
-    error_pages = {name for spec in specs for name in get_error_page_config_names(spec)}
+    port_secrets = {*get_port_secret_names(spec) for spec in specs}
+    error_pages = {*get_error_page_config_names(spec) for spec in specs}
     for network in view.networks.values():
         if expiry.includes(_get_labels(network)) and network.id not in networks:
             yield network

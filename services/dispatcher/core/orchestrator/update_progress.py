@@ -203,7 +203,7 @@ class Progress:
 
     def get_old_tasks_to_stop(self) -> list[Task]:
         """Return the old tasks that can be stopped."""
-        return [task for slot in self._finish for task in self._get_tasks_by_id(self._slots[slot].finish)]
+        return [*self._get_tasks_by_id(self._slots[slot].finish) for slot in self._finish]
 
     @property
     def is_blocked_on_placement(self) -> bool:

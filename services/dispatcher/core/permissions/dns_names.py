@@ -78,9 +78,7 @@ class NeighborNames:
 
     @cached_property
     def taken(self) -> _DnsNameSet:
-        return _DnsNameSet(
-            {name for each in self._neighbors for name in _get_dns_names_on_network(each.spec, self.network)}
-        )
+        return _DnsNameSet({*_get_dns_names_on_network(each.spec, self.network) for each in self._neighbors})
 
     @cached_property
     def shadowed(self) -> _DnsNameSet:
@@ -149,11 +147,10 @@ def _find_neighbor_dns_names(bounds: StackOwnership, shared: Network, neighbors:
             if network.id != shared.id and not is_searched_first:
                 exposed.add((network.id, preferred))
     return {
-        name
+        *_get_dns_names_on_network(service.spec, networks[network_id])
         for network_id, preferred in exposed
         for service in members[network_id]
         if not preferred or get_stack_name(service) != preferred
-        for name in _get_dns_names_on_network(service.spec, networks[network_id])
     }
 
 
@@ -196,7 +193,7 @@ def _get_dns_names_on_network(spec: ServiceSpec, network: Network) -> set[_DnsNa
     attachments = [each for each in spec.task.networks if each.target in {network.id, network.name}]
     if not attachments:
         return set()
-    texts = (spec.annotations.name, *(alias for each in attachments for alias in each.aliases))
+    texts = (spec.annotations.name, *(*each.aliases for each in attachments))
     names = (*(_DnsName(text.lower()) for text in texts), _expand_hostname_template(spec))
     return {name for name in names if name is not None and name.text}
 

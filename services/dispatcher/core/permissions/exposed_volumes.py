@@ -28,7 +28,7 @@ from swarmbus.kit.state.view import StoreView
 
 def _read_exposed_names(view: StoreView) -> set[str]:
     keys = (key for key in map(OPERATOR_VOLUMES.get_key, view.resources.values()) if key.startswith(EXPOSED_PREFIX))
-    return {name for key in keys for name in OPERATOR_VOLUMES.read(view, key) or ()}
+    return {*(OPERATOR_VOLUMES.read(view, key) or ()) for key in keys}
 
 
 def list_unexposed_leftovers(view: StoreView) -> list[VolumeKey]:
@@ -52,10 +52,9 @@ class VolumeExposure:
             return
         protection = Protection(view)
         mounted = {
-            name
+            *list_volume_sources(each.spec.task)
             for each in view.services.values()
             if select_covering_scopes(self._scopes, each) and not protection.get_reason("service", each.name)
-            for name in list_volume_sources(each.spec.task)
         }
         # A system task only copies a volume, so it doesn't show that an admin trusts the files.
         trusted = MountedVolumes(Claims(x.spec) for x in protection.services if classify_system_task(x.spec) is None)

@@ -95,7 +95,7 @@ def collect_images(services: Iterable[Service], *, driver: str = "") -> frozense
     """
     specs = (spec for each in services for spec in (each.spec, each.previous_spec) if spec is not None)
     checked = (spec for spec in specs if spec.task.driver != "fake" and driver in {"", spec.task.driver})
-    return frozenset(image for spec in checked for image in list_service_images(spec))
+    return frozenset(*list_service_images(spec) for spec in checked)
 
 
 def find_foreign_images(user: User, images: Iterable[str], services: Collection[Service]) -> Iterator[Problem]:

@@ -80,7 +80,7 @@ class Protection:
     def find_privilege(self, service: Service) -> str:
         """Return a reason that a service is privileged. Its previous spec counts, because a rollback restores it."""
         specs = filter(None, (service.spec, service.previous_spec, *self._list_old_task_specs(service)))
-        return next((each for spec in specs for each in self.list_privileges(spec)), "")
+        return next((*self.list_privileges(spec) for spec in specs), "")
 
     def _list_old_task_specs(self, service: Service) -> list[ServiceSpec]:
         """Return the earlier privileged specs that tasks still run. A restart or rollback drops them from the service."""
@@ -141,7 +141,7 @@ class Protection:
     def exclusive_certificates(self) -> set[str]:
         """The lowercase names of the certificates of exclusive hostnames, which only managers may get."""
         kinds = ((claims, classify_system_task(claims.spec)) for claims in self._claims)
-        ports = (port for claims, kind in kinds if kind and kind.HAS_EXCLUSIVE_HOSTNAMES for port in claims.ports)
+        ports = (*claims.ports for claims, kind in kinds if kind and kind.HAS_EXCLUSIVE_HOSTNAMES)
         return {port.ingress.tls_secret.lower() for port in ports}
 
     @cached_property

@@ -59,7 +59,7 @@ def _list_origins(item: Object | None) -> set[tuple[str, int]]:
 
 
 def _list_served_origins(view: StoreView) -> set[tuple[str, int]]:
-    return {origin for each in view.services.values() for origin in _list_origins(each)}
+    return {*_list_origins(each) for each in view.services.values()}
 
 
 class ReservedHostnamesLoop:

@@ -187,7 +187,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
 @cache
 def list_reserved_labels() -> Mapping[str, LabelPermissions]:
     """Return the labels of the core and of all features. A feature can't override the core."""
-    return {name: rule for part in load_parts(RulesPart) for name, rule in part.reserved_labels.items()} | {**LABELS}
+    return {**part.reserved_labels for part in load_parts(RulesPart)} | {**LABELS}
 
 
 def _get_label_permissions(label: str) -> LabelPermissions:

@@ -44,7 +44,7 @@ class RouteClaims:
         """The hostnames under each wildcard, and on each port."""
         for service in services:
             allocated = () if service.endpoint is None else service.endpoint.ports
-            served = (port for spec in current_and_rollback_specs(service) for port in list_served_ports(spec))
+            served = (*list_served_ports(spec) for spec in current_and_rollback_specs(service))
             for port in (*served, *list_served_ports(service.spec, allocated)):
                 key = port.published_port, port.protocol
                 if port.published_port and (port.target_port or key not in self._ports):

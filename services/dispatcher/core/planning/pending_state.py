@@ -79,11 +79,11 @@ class _InFlightTransaction(Struct):
 
     @property
     def write_keys(self) -> list[WriteKey]:
-        return [write_key for group in self.groups for write_key in group.write_keys]
+        return [*group.write_keys for group in self.groups]
 
     @property
     def origin_tags(self) -> list[object]:
-        return [tag for group in self.groups for tag in group.tags]
+        return [*group.tags for group in self.groups]
 
 
 class FinishedTransaction(Struct, frozen=True, kw_only=True):

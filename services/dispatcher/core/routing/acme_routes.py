@@ -38,7 +38,7 @@ def build_port_80_routes(routes: Iterable[Route]) -> Mapping[str, Route]:
         return {}
     derived.sort(key=lambda each: (each[0].service_id, each[0].published_port))
     peer = existing[0] if existing else _merge_listener_settings(derived)
-    claimed = {name for each in existing if _is_catch_all(each) for name in get_routed_hostnames(each.ingress)}
+    claimed = {*get_routed_hostnames(each.ingress) for each in existing if _is_catch_all(each)}
     fronts: dict[str, Route] = {}
     for route, ingress in derived:
         assert ingress.http is not None

@@ -234,7 +234,7 @@ class ConnectionDraining:
         min_epoch = self._min_acknowledged_epoch(now)
         gateways = self._gateways.values()
         is_any_restarting = any(gateway.is_restarting for gateway in gateways)
-        in_use = {task for gateway in gateways for task in gateway.connections}
+        in_use = {*gateway.connections for gateway in gateways}
         free = tuple(
             task
             for task, held in self._held.items()

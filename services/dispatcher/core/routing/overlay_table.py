@@ -213,7 +213,7 @@ class OverlayTableBuilder:
         return own | {GATEWAY_NETWORK} if node in self._gateway_network_nodes else own
 
     def _get_task_networks(self, node: NodeId) -> frozenset[NetworkId]:
-        return frozenset(network for networks in self._on_node.get(node, {}).values() for network in networks)
+        return frozenset(*networks for networks in self._on_node.get(node, {}).values())
 
     def build_full_table(self, networks: frozenset[NetworkId]) -> OverlayTable:
         rows = (entry.row for entry in self._entries.values() if entry.networks & networks)

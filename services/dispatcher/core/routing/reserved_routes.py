@@ -31,7 +31,7 @@ from swarmbus.kit.model.states import Protocol
 
 def build_reserved_routes(reserved: Mapping[str, Collection[int]], routes: Iterable[Route]) -> dict[str, Route]:
     """Return the routes by key. ``reserved`` has the ports of each hostname."""
-    if not (numbers := {number for each in reserved.values() for number in each}):
+    if not (numbers := {*each for each in reserved.values()}):
         return {}
     shared: defaultdict[int, list[Route]] = defaultdict(list)
     for route in routes:

@@ -205,7 +205,7 @@ class RouteTableBuilder:
             if routes:
                 self._of_service[service_id] = tuple(routes)
         # Another service may now publish a port that a service released.
-        published = {key for keys in self._of_service.values() for key in keys} if removed else set()
+        published = {*keys for keys in self._of_service.values()} if removed else set()
         removed_keys = [key for key in removed if key not in published]
         challenges = _get_acme_challenge_responses(view)
         new_challenges = challenges if challenges != self._challenges else None
@@ -216,7 +216,7 @@ class RouteTableBuilder:
         for key in removed_keys:
             self._routes.pop(key, None)
         known = {each.task_id for key in changed if key in self._routes for each in self._routes[key].backends}
-        backends = (each for route in changed.values() for each in route.backends)
+        backends = (*route.backends for route in changed.values())
         self.nodes_with_new_backends = {each.node_id for each in backends if each.task_id not in known}
         self._routes |= changed
         fronts = self._build_fronts() if has_new_fronts else self._fronts
@@ -570,7 +570,7 @@ def split_large_routes(table: RouteTable) -> RouteTable:
 def _get_acme_challenge_responses(view: StoreView) -> dict[str, str]:
     """Return the ACME HTTP challenge responses that gateways serve."""
     orders = () if view.cluster is None else view.cluster.certificate_orders
-    return {path: text for order in orders for path, text in order.answers.items()}
+    return {**order.answers for order in orders}
 
 
 def _find_serving_nodes(view: StoreView, expressions: tuple[str, ...]) -> tuple[NodeId, ...]:

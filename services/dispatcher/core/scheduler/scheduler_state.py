@@ -98,12 +98,7 @@ class ActivePreemptions:
 
     def list_victims(self, group: task_group.SchedulingGroup) -> list[TaskId]:
         """Return the tasks that were preempted for a group and haven't exited yet."""
-        return [
-            task
-            for preemption in self._preemptions.values()
-            if preemption.group is group
-            for task in preemption.victims
-        ]
+        return [*preemption.victims for preemption in self._preemptions.values() if preemption.group is group]
 
     def count_for_group(self, group: task_group.SchedulingGroup) -> int:
         """Return the number of a group's tasks that have a preemption in progress."""

@@ -74,23 +74,23 @@ class NeededImageIndex:
 
     def _update_resource(self, resource_id: ResourceId) -> None:
         before, resource = self._records.pop(resource_id, None), self._view.resources.get(resource_id)
-        if resource and (found := [x for part in load_parts(RulesPart) for x in part.list_recorded_images(resource)]):
+        if resource and (found := [*part.list_recorded_images(resource) for part in load_parts(RulesPart)]):
             self._records[resource_id] = found
         if before != self._records.get(resource_id):
             self._list = None
 
     def _build_list(self) -> NeededImageList:
         services = self._services.values()
-        records = sorted((each for found in self._records.values() for each in found), reverse=True)
-        current = {image for each in services for image in each.current}
+        records = sorted((*found for found in self._records.values()), reverse=True)
+        current = {*each.current for each in services}
         current.update(image for each in records if each.is_active for _, image in each.images)
         # A rollback turns the failed version into the previous spec. It must not take the space that its fix needs.
         failed = {image for each in records if each.is_rolled_back for _, image in each.images}
         failed -= {image for each in records if not each.is_rolled_back for _, image in each.images}
-        previous = {image for each in services for image in each.previous} - failed
+        previous = {*each.previous for each in services} - failed
         previous.update(self._find_previous_versions(records))
         older = [image for each in records for _, image in each.images]
-        older += sorted(image for each in services for image in each.older)
+        older += sorted(*each.older for each in services)
         ordered = dict.fromkeys((*sorted(current), *sorted(previous), *older))
         size, listed, is_complete = 0, [], True
         for image in (each for each in ordered if 0 < len(each) <= NAME_LENGTH_MAX and each.isascii()):
@@ -114,7 +114,7 @@ class NeededImageIndex:
     def _find_previous_versions(self, newest_first: Iterable[RecordedImages]) -> Iterator[str]:
         """Yield each service's last image that worked, apart from the one that it has now."""
         found = set()
-        for name, image in (pair for each in newest_first if each.has_worked for pair in each.images):
+        for name, image in (*each.images for each in newest_first if each.has_worked):
             service = self._view.find_service_by_name(name)
             if name not in found and (service is None or service.spec.task.container.image != image):
                 found.add(name)

@@ -55,4 +55,4 @@ def list_changed_holds(event: ObjectChangeEvent) -> list[ServiceId]:
 
 def _list_holds(resources: Iterable[Resource]) -> list[TrafficHold]:
     readers = [part.list_traffic_holds for part in load_parts(RulesPart) if part.list_traffic_holds]
-    return [hold for each in resources for read in readers for hold in read(each)]
+    return [*read(each) for each in resources for read in readers]

@@ -54,7 +54,7 @@ def _iter_pinned_mount_sources(view: StoreView, spec: ServiceSpec) -> Iterator[s
     service = view.find_service_by_name(spec.annotations.name)
     service_id = "" if service is None else service.id
     slots = {1, *(task.slot for task in (() if service is None else view.tasks_of_service(service.id).values()))}
-    for mounted in (each for slot in slots for each in list_slot_volume_mounts(spec, service_id, slot)):
+    for mounted in (*list_slot_volume_mounts(spec, service_id, slot) for slot in slots):
         volume = view.find_pinned_volume(mounted.key)
         has_one_writer = mounted.is_slots_own or max_concurrent_tasks(spec) == 1
         if is_volume_unpinned(view, spec, mounted):  # One of the replicas that were spread can still have a pin.

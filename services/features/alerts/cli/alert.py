@@ -74,7 +74,7 @@ async def _create_alert(context: Context, flags: argparse.Namespace) -> None:
         flags.name,
         to,
         payload_format=AlertFormat(flags.format) if flags.format else None,
-        kinds=[kind for each in flags.kinds for kind in each.split(",")],
+        kinds=[*each.split(",") for each in flags.kinds],
         stacks=flags.stacks,
         wait_s=wait_s,
     )

@@ -32,9 +32,9 @@ def build_app_image(
         image_id=image.image_id,
         platforms=image.platforms,
         summaries=tuple(each.summary for each in toolchains),
-        warnings=tuple(x for each in toolchains for x in each.warnings),
-        advice=tuple(x for each in toolchains for x in each.advice),
+        warnings=tuple(*each.warnings for each in toolchains),
+        advice=tuple(*each.advice for each in toolchains),
         runtimes=", ".join(each.version for each in toolchains if each.version),
-        pins={key: value for each in toolchains for key, value in each.pins.items()},
+        pins={**each.pins for each in toolchains},
         executables=describe_executables(built, set(executables).intersection(files)),
     )

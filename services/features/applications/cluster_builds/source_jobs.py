@@ -45,7 +45,7 @@ async def select_variables(
     stored = source.variables
     untrusted = () if on_cluster and await is_open_to_operators(context, source) else stored.by_operators
     allowed = mask_variables(stored.environment, untrusted, is_operator=await context.is_operator())
-    attached = {name for spec in source.owners for each in list_attachments(spec) for name in each.variables}
+    attached = {*each.variables for spec in source.owners for each in list_attachments(spec)}
     env = select_build_variables(source.owners, allowed, dict(source.build.args), attached)
     return env, sorted(name for name, value in stored.environment.items() if allowed.get(name) != value)
 

@@ -19,7 +19,7 @@ from swarmbus.kit.state.view import StoreView
 def list_busy_nodes(state: StoreState) -> set[NodeId]:
     """Return the nodes that have a build, including one that is still stopping."""
     templates = (each for each in state.templates.values() if is_build_task(each.task))
-    tasks = (task for each in templates for task in state.tasks_of_service(each.service_id).values())
+    tasks = (*state.tasks_of_service(each.service_id).values() for each in templates)
     busy = {task.node_id for task in tasks if task.node_id and may_still_be_running(state, task)}
     return busy | {claim.node_id for _, claim in list_builds(state)}
 

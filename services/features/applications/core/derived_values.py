@@ -42,7 +42,7 @@ class Derivation(Value, frozen=True, kw_only=True):
             return _fill(self.template, name, next((each for each in urls if WILDCARD not in each), self.url))
         template = self.template[1:-1] if is_json else self.template
         separator = " " if " " in template and "," not in template else ","
-        items = (item for url in (self.url, *urls) for item in _fill(template, name, url).split(separator))
+        items = (*_fill(template, name, url).split(separator) for url in (self.url, *urls))
         text = separator.join(dict.fromkeys(items))
         return f"[{text}]" if is_json else text
 

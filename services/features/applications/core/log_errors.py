@@ -99,7 +99,7 @@ def has_connection_failure(text: str, host_or_port: str) -> bool:
 
 
 def find_missing_variables(text: str) -> list[str]:
-    names = [name for pattern in _MISSING_VARIABLE for name in pattern.findall(text)]
+    names = [*pattern.findall(text) for pattern in _MISSING_VARIABLE]
     if re.search(r"validation errors? for \w*(?:Settings|Config)", text):
         names += map(str.upper, _PYDANTIC_FIELD.findall(text))
     for section in _ENVALID_SECTION.findall(text):

@@ -23,7 +23,7 @@ def list_command_tokens(
     ``scripts`` has the scripts of each ``package.json``. Only the first line of a file counts, unless it is a shell
     script.
     """
-    return frozenset(token for line in list_command_lines(directory, lines, scripts) for token in _split_line(line))
+    return frozenset(*_split_line(line) for line in list_command_lines(directory, lines, scripts))
 
 
 def list_command_lines(directory: Path, lines: Iterable[str], scripts: Sequence[Mapping[str, str]] = ()) -> list[str]:
@@ -35,7 +35,7 @@ def list_command_lines(directory: Path, lines: Iterable[str], scripts: Sequence[
             continue
         seen.add(line)
         found = set(map(posixpath.normpath, _TOKEN.findall(line)))
-        pending += [each for name in found - names_read for each in _read_script_lines(directory, name)]
+        pending += [*_read_script_lines(directory, name) for name in found - names_read]
         names_read |= found
         if _SCRIPT_RUNNER.search(line):
             names = [each.removeprefix("npm:") for each in re.findall(r"[\w:.-]+", line)]

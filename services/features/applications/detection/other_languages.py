@@ -75,7 +75,7 @@ _AUXILIARY_PATH: Final = re.compile(
 def find_other_language(directory: Path) -> tuple[OtherLanguage, str] | None:
     """Return a language that no toolchain builds, with the manifest that shows that a directory uses it."""
     for language in _LANGUAGES:
-        for file in (file for pattern in language.manifests for file in sorted(directory.glob(pattern))):
+        for file in (*sorted(directory.glob(pattern)) for pattern in language.manifests):
             return language, str(file.relative_to(directory))
     return None
 

@@ -87,7 +87,7 @@ def detect_python_commands(directory: Path) -> list[StartCommand]:
 
 def find_supplied_servers(lines: Iterable[str]) -> tuple[str, ...]:
     """Return the members of ``SUPPLIED_SERVERS`` that these shell commands run."""
-    tokens = {token for line in lines for token in re.split(r"[\s;&|()]+", line)}
+    tokens = {*re.split(r"[\s;&|()]+", line) for line in lines}
     return tuple(server for server in SUPPLIED_SERVERS if server in tokens)
 
 
@@ -132,7 +132,7 @@ def _detect_app_objects(directory: Path, files: list[Path]) -> list[StartCommand
         each: read_optional_text(directory / each) for each in files if not each.name.startswith(("test", "conft"))
     }
     trees = {file: _parse_module(text) for file, text in texts.items() if _MENTIONS_APP.search(text)}
-    nodes = [node for tree in trees.values() for node in tree.body]
+    nodes = [*tree.body for tree in trees.values()]
     subclasses = {
         node.name: name
         for node in nodes
@@ -145,8 +145,8 @@ def _detect_app_objects(directory: Path, files: list[Path]) -> list[StartCommand
         for node in nodes
         if isinstance(node, ast.FunctionDef) and (framework := _find_created_framework(node, subclasses))
     }
-    objects = [each for file, tree in trees.items() for each in _list_app_objects(file, tree, factories)]
-    objects += [each for file, tree in trees.items() for each in _list_imported_objects(file, tree, objects)]
+    objects = [*_list_app_objects(file, tree, factories) for file, tree in trees.items()]
+    objects += [*_list_imported_objects(file, tree, objects) for file, tree in trees.items()]
     dependencies = read_dependency_names(directory)
     return [
         StartCommand(each.framework, _format_app_command(directory, each, trees[each.file], dependencies))
@@ -159,7 +159,7 @@ def _parse_module(text: str) -> ast.Module:
     if (tree := _parse_statements(text)) is not None:
         return tree
     parts = map(_parse_statements, re.split(r"\n(?=[A-Za-z_])", text))
-    return ast.Module([node for part in parts if part is not None for node in part.body], [])
+    return ast.Module([*part.body for part in parts if part is not None], [])
 
 
 def _parse_statements(text: str) -> ast.Module | None:

@@ -49,7 +49,7 @@ def find_source_files(directory: Path, suffix: str | tuple[str, ...], *, is_exha
     found: list[Path] = []
     level = [directory]
     while level and (is_exhaustive or len(level[0].parts) - len(directory.parts) <= DEPTH_MAX):
-        entries = [entry for parent in level[:FILES_MAX] for entry in _list_visible_entries(parent)]
+        entries = [*_list_visible_entries(parent) for parent in level[:FILES_MAX]]
         found += [
             Path(each).relative_to(directory) for each in entries if each.name.endswith(suffix) and each.is_file()
         ]

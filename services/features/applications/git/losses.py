@@ -33,7 +33,7 @@ def list_lost_data(file: StackFile, current: Mapping[str, ServiceSpec], stored: 
         yield from (f"volume {x.source} of {name}" for x in old.task.container.mounts if x.source not in retained)
         # The provider itself rejects a declaration that would replace a database with an empty one.
         declared = [f"{x.noun} {x.name}" for x in list_attachments(old) if x.is_declared and x.name not in requested]
-        if len(declared) > len({need for each in heirs for need in file.provided_needs.get(each, ())}):
+        if len(declared) > len({*file.provided_needs.get(each, ()) for each in heirs}):
             yield f"{' or '.join(declared)} of {name}"
 
 

@@ -81,7 +81,7 @@ async def list_apps(context: Context) -> list[AppInfo]:
 
 
 async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) -> list[AppInfo]:
-    client, services = context.client, [each for own in apps.values() for each in own]
+    client, services = context.client, [*own for own in apps.values()]
     statuses = {x.service_id: x for x in await fetch_listed_statuses(client.services, tuple(x.id for x in services))}
     nodes, issues = await client.nodes.list(stale=True), await client.issues.list()
     hosts = await find_public_hosts(context, (each.spec for each in services))
@@ -101,7 +101,7 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
         info = AppInfo(
             name=app,
             status=summarize_status(processes, newest, is_in_maintenance=maintenance, is_failing=is_failing),
-            url=_choose_url(app, (x for each in own for x in list_published_addresses(each, nodes, hosts))),
+            url=_choose_url(app, (*list_published_addresses(each, nodes, hosts) for each in own)),
             release=newest,
             commit=code.commit if code else "",
             commit_message=code.commit_message if code else "",

@@ -110,7 +110,7 @@ async def _fetch_for_change(context: Context, app: str) -> AppVariables:
 
 
 def _list_hosts(spec: ServiceSpec) -> set[str]:
-    return {host for port in list_served_ports(spec) for host in get_routed_hostnames(port.ingress)} - {ANY}
+    return {*get_routed_hostnames(port.ingress) for port in list_served_ports(spec)} - {ANY}
 
 
 async def _check_acme_server(context: Context) -> None:

@@ -122,7 +122,7 @@ async def _plan_specs(
     confined = {key: confine_stored_spec(spec, network.id) for key, spec in current.items() if is_unconfined(spec)}
     if not confined:
         return current
-    problems = (problem for spec in confined.values() for problem in find_confinement_conflicts(spec))
+    problems = (*find_confinement_conflicts(spec) for spec in confined.values())
     _reject_obstacles(app, [f"{x.path} {x.reason}" + (x.value and f": {x.value}") for x in problems])
     check_nodes_can_confine(StackFile(name=app, services=tuple(confined.values())), state.nodes.values())
     stack = StackState(app, {x.name: x.spec for x in services}, await fetch_variables(context.client, app))

@@ -95,7 +95,7 @@ def _select_processes(app: str, services: Sequence[Service]) -> list[Service]:
 
 
 def _list_attached(stored: AppVariables, processes: Sequence[Service]) -> tuple[AttachedVariable, ...]:
-    applied = [each for process in processes for each in list_attachments(process.spec)]
+    applied = [*list_attachments(process.spec) for process in processes]
     keys, names = {(x.noun, x.name, x.prefix) for x in applied}, {each.name for each in processes}
     pending = (x for x in stored.requests if (x.noun, x.name, x.prefix) not in keys and x.service in {"", *names})
     found = {(name, f"{x.noun} {x.name}", False) for x in applied for name in x.variables}

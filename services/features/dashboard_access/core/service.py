@@ -127,7 +127,7 @@ def find_route_conflict(spec: ServiceSpec, others: Iterable[Service]) -> str:
     """Return the reason that another service could receive the dashboard's traffic, or an empty string."""
     owned = list_served_ports(spec)
     for service in others:
-        ports = (port for each in current_and_rollback_specs(service) for port in list_served_ports(each))
+        ports = (*list_served_ports(each) for each in current_and_rollback_specs(service))
         if overlap := find_hostname_overlap(owned, ports):
             return f"service {service.name} {overlap}"
     return ""

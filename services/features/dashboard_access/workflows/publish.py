@@ -169,7 +169,7 @@ async def _check_name_avoids_workers(context: Context, site: Site) -> None:
 
 async def _check_key_is_private(context: Context, site: Site, others: Sequence[Service]) -> None:
     """Raise FailedPrecondition if another service gives the certificate's key to operators or workers."""
-    specs = [spec for each in others for spec in current_and_rollback_specs(each)]
+    specs = [*current_and_rollback_specs(each) for each in others]
     readers = [
         spec
         for spec in specs

@@ -126,7 +126,7 @@ async def _read_settings(context: Context, flags: argparse.Namespace) -> managem
         constraints += (f"node.hostname=={node.description.hostname}" if is_unique else f"node.id=={node.id}",)
     return management.Settings(
         memory_bytes=None if flags.memory is None else parse_size_bytes(flags.memory, "--memory"),
-        extensions=tuple(name for each in flags.extension for name in each.split(",")),
+        extensions=tuple(*each.split(",") for each in flags.extension),
         constraints=constraints if flags.constraint or flags.node else None,
         history_days=None if history_days is None else int(history_days),
         is_public=None if flags.public is None else flags.public == "true",
@@ -285,7 +285,7 @@ async def _list_databases(context: Context, flags: argparse.Namespace) -> None:
         context.output.table(*output.build_table(statuses, now))
         context.output.flush()
         is_short = context.output.should_shorten(context.output.out) and context.output.err.isatty()
-        warnings = output.merge_warnings(statuses) if is_short else (x for each in statuses for x in each.warnings)
+        warnings = output.merge_warnings(statuses) if is_short else (*each.warnings for each in statuses)
         context.output.print_warnings(map(replace_control_chars, warnings))
 
 

@@ -113,7 +113,7 @@ def _find_expired_archive(view: StoreView, database: Database, now: float) -> st
         ends_at = max(archive.meta.created_at, copy.held.made_at, copy.held.written_at)
         is_reachable = not any(describe_unavailability(each, view.nodes) for each in (archive, copy))
         if is_reachable and now >= ends_at + max(database.history_days, 1) * DAY_S:
-            mounted = (name for each in view.services.values() for name in definitions.list_mounted_volumes(each.spec))
+            mounted = (*definitions.list_mounted_volumes(each.spec) for each in view.services.values())
             if copy.name not in mounted:
                 return copy.name
     return ""

@@ -51,7 +51,7 @@ def is_created_for(volume: str, name: str) -> bool:
 
 def are_valid_terms(terms: Sequence[Term]) -> bool:
     """The terms reach a system task's environment and suggested commands, so they must have a plain syntax."""
-    times = (at for each in terms for pair in ((each.since,), *each.periods) for at in pair)
+    times = (*pair for each in terms for pair in ((each.since,), *each.periods))
     return (
         0 < len(terms) <= TERMS_MAX
         and all(is_volume_name(each.volume) for each in terms)

@@ -210,7 +210,7 @@ def list_choices(backups: Sequence[Backup], at: float | None) -> Iterator[Choice
         is_branched = sum(volume == each.volume for volume, _ in branches) > 1
         groups.setdefault(f"{each.volume}@{each.branch}" if is_branched else each.volume, []).append(each)
     for instance, group in groups.items():
-        periods = [period for each in group for period in each.periods]
+        periods = [*each.periods for each in group]
         nearest = at
         if at is not None and not any(each.covers(at) for each in group):
             seconds = (floor(x) + 0.999999 for each in periods for x in (each.start, each.end - 1) if 0 < x < inf)
@@ -351,7 +351,7 @@ def _find_fork(backups: Sequence[Backup], series: tuple[str, str, bool], at: flo
 
 def _explain_gap(terms: Sequence[Term], backups: Sequence[Backup], volume: str, *, has_backups: bool) -> str:
     periods = history.limit_to_terms(
-        terms, lambda term: (p for x in backups if history.is_same_instance(x.volume, term.volume) for p in x.periods)
+        terms, lambda term: (*x.periods for x in backups if history.is_same_instance(x.volume, term.volume))
     )
     reasons = [] if has_backups else [f"no complete backup of volume {volume} is available"]
     if periods:

@@ -92,8 +92,8 @@ class RolePlan:
 
     def _read_schema(self, schema: Sequence[Statement]) -> None:
         self._table_owners = Counter(x.entry.owner or _UNKNOWN_OWNER for x in schema if x.entry.type == "TABLE")
-        self._owners = {role for x in schema if x.kind is Kind.OWNER for role in find_roles(x.text)}
-        self._named = {role for x in schema if x.kind is not Kind.OWNER for role in find_roles(x.text)}
+        self._owners = {*find_roles(x.text) for x in schema if x.kind is Kind.OWNER}
+        self._named = {*find_roles(x.text) for x in schema if x.kind is not Kind.OWNER}
         self._policies = [x.text for x in schema if x.text.startswith(b"CREATE POLICY ")]
         self._secured, self._forced = (
             {
@@ -137,7 +137,7 @@ class RolePlan:
         owner = SUPERUSER if self._is_supabase else max(owners, key=owners.__getitem__, default=_UNKNOWN_OWNER)
         if self._catalog and owner in self.get_role(self._catalog.user).inherits:
             owner = self._catalog.user
-        in_policies = {role for each in self._policies for role in find_roles(each)}
+        in_policies = {*find_roles(each) for each in self._policies}
         if not self._secured or (self._secured.keys() <= self._forced.keys() and not in_policies):
             return owner
         others = {*self._readers, *in_policies} - {*owners, owner}
@@ -178,7 +178,7 @@ class RolePlan:
     def list_created_roles(self) -> dict[str, SourceRole]:
         """Return the roles to create, by their names in the copy."""
         replaced = self._assumed | self._merged
-        in_policies = {role for each in self._policies for role in find_roles(each)} - self._assumed
+        in_policies = {*find_roles(each) for each in self._policies} - self._assumed
         names = {*self._named, *(self._owners - replaced)}
         names -= {each for each in replaced - in_policies if self._rename(each) != each}
         return {self._rename(each): self.get_role(each) for each in sorted(names) if not each.startswith("pg_")}

@@ -131,7 +131,7 @@ def _is_unattended(context: IssueContext, server: Service) -> bool:
 
 def _list_busy_names(context: IssueContext) -> frozenset[str]:
     operations = (each.operation for each in decode_operations(context.view.resources.values()))
-    return frozenset(name for each in operations if each.state.is_active for name in each.scope.subjects)
+    return frozenset(*each.scope.subjects for each in operations if each.state.is_active)
 
 
 def _find_unfinished_changes(view: StoreView, server: Service, database: Database) -> Iterator[Issue]:
@@ -271,7 +271,7 @@ def _list_unowned_volumes(context: IssueContext) -> Sequence[LocalVolume]:
     ]
     if not found:
         return ()
-    mounted = {name for each in view.services.values() for name in definitions.list_mounted_volumes(each.spec)}
+    mounted = {*definitions.list_mounted_volumes(each.spec) for each in view.services.values()}
     return sorted((each for each in found if each.name not in mounted), key=lambda each: each.id)
 
 

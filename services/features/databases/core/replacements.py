@@ -64,7 +64,7 @@ def check_not_converted(
     ``specs`` are the file's services, and ``dependents`` names those that depend on the new database.
     """
     listed = {each.annotations.name for each in specs}
-    mounted = {data for each in specs for data in map_written_data(each)}
+    mounted = {*map_written_data(each) for each in specs}
     needed = {need.service for name in dependents if name in current for need in current[name].depends_on}
     for name, spec in sorted(current.items()):
         engine, has_data = recognize_engine(spec), bool(map_written_data(spec).keys() - mounted)

@@ -127,7 +127,7 @@ async def plan_databases(
     volumes = (VolumeKey(engine="", name=each.instance.data_volume) for each in new if each.is_preview)
     locks = await fetch_stored_locks(context) if new else {}
     return DatabaseSetupPlan(
-        objects=tuple(spec for each in new for spec in list_written_objects(each, catalog, locks, is_new=True)),
+        objects=tuple(*list_written_objects(each, catalog, locks, is_new=True) for each in new),
         volumes=tuple(get_volume_reference_names(each)[1] for each in volumes),
         entries=entries,
         create=partial(_create_databases, context, steps),

@@ -111,7 +111,7 @@ async def attach_database(
 
     def find_changes(old: AppVariables) -> dict[str, str | None]:
         others = [x for x in select_requests(old) if not (x.service and target.service) or x.service == target.service]
-        links = [*(x for spec in covered for x in list_attached_databases(spec)), *map(attaching.to_link, others)]
+        links = [*(*list_attached_databases(spec) for spec in covered), *map(attaching.to_link, others)]
         chosen = _choose_prefix(database, prefix, links, target.stack)
         request = AttachmentRequest(noun=NOUN, name=name, prefix=chosen, service=target.service, templates=templates)
         earlier = next((each.templates for each in others if each.key == request.key), None)

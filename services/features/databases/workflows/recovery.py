@@ -282,7 +282,7 @@ class _Recovery:
         except FailedPrecondition as error:
             self.warnings.append(f"{error}; it runs as a single server until you run `swarmctl db update {name} --ha`")
             return single
-        ports = (x for each in self.saved.services for x in (each.endpoint or each.spec.endpoint).ports)
+        ports = (*(each.endpoint or each.spec.endpoint).ports for each in self.saved.services)
         members = await lifecycle.with_new_generation(context, single, {each.published_port for each in ports})
         await self._add_references(members)
         await self._store_server(members)

@@ -187,7 +187,7 @@ async def _upload_runtimes(context: Context, runtimes: RuntimeChoices, stack: st
     stored = await fetch_stored_locks(context)
     image = build_runtime_image(runtimes, stored)
     title = name_runtime_image(runtimes, stored).rpartition("/")[2].partition("_")[0]
-    locks = (lock for choice in runtimes.values() for lock in choose_lock(*choice, stored).values())
+    locks = (*choose_lock(*choice, stored).values() for choice in runtimes.values())
     check_runtime_nodes(await context.list_nodes(), image, title, _UPDATE_HINT)
     remedy = "" if _MAY_DOWNLOAD.get() else "`swarmctl db update NAME` uploads it"
     port = await upload_locked_image(context, image, locks, title, stack=stack, offline_remedy=remedy)

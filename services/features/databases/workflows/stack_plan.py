@@ -170,14 +170,14 @@ class _DeploymentPlanner:
         steps = tuple(self._steps.values())
         volumes = (VolumeKey(engine="", name=each.new.instance.data_volume) for each in steps if each.new.is_preview)
         changes: dict[str, str | None] = {key: None for x in stored if x not in self._requests for key in x.entries}
-        changes |= {key: text for x in self._requests if x not in stored for key, text in x.entries.items()}
+        changes |= {**x.entries for x in self._requests if x not in stored}
         substitutes = VariableChanges(values=changes, unapproved=tuple(self._unapproved & changes.keys()))
         written = [await self._with_conversion(each) for each in steps if each.is_write]
         return ProviderPlan(
             services=services,
             steps=tuple(each.describe() for each in steps),
             notices=tuple(self._notices),
-            objects=tuple(spec for step in written for spec in self._list_objects(step, catalog)),
+            objects=tuple(*self._list_objects(step, catalog) for step in written),
             volumes=tuple(get_volume_reference_names(each)[1] for each in volumes),
             apply=partial(_apply_steps, context, file.name, steps, self._list_awaited(services), substitutes),
         )

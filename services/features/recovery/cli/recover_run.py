@@ -157,7 +157,7 @@ def list_dns_records(
 ) -> list[DnsRecord]:
     """Return a record for each name that the gateways route. ``hosts`` has the public addresses of nodes."""
     records = {}
-    for address in (each for service in services for each in list_published_addresses(service, nodes)):
+    for address in (*list_published_addresses(service, nodes) for service in services):
         ingress = address.port.ingress
         if not address.is_local and (node := choose_node(nodes, ingress.nodes, hosts)):
             value = hosts.get(node.id, node.status.addr)

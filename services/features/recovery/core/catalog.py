@@ -118,7 +118,7 @@ def select_cluster(clusters: Sequence[SavedCluster], *, at: float | None, cluste
     if not started:
         raise _build_range_error(at or 0.0, clusters)
     # A recovered cluster is newer than its predecessors, whatever their clocks show.
-    replaced = {predecessor for each in started for predecessor in each.predecessors}
+    replaced = {*each.predecessors for each in started}
     newest = max(started, key=lambda each: (each.id not in replaced, each.started_at, each.id))
     until = newest.written_at if at is None else min(at, newest.written_at)
     for other in started:

@@ -458,7 +458,7 @@ class _Planner:
     def _build_group(self, service: Service, records: Sequence[Resource]) -> _Group:
         """Return a service, preceded by the objects that the leader would delete without it."""
         specs = (spec for spec in (service.spec, service.previous_spec) if spec is not None)
-        ids = dict.fromkeys(each for spec in specs for each in iter_secret_and_config_ids(spec.task.container))
+        ids = dict.fromkeys(*iter_secret_and_config_ids(spec.task.container) for spec in specs)
         superseded = (file for each in ids if (file := self._files.get(each)) and file.superseded_by)
         tasks = carry_over_tasks(service, self._tasks.get(service.id, ()), self._nodes)
         templates = [build_spec_version(service)] if tasks else []

@@ -78,7 +78,7 @@ def list_one_shot_services(services: Sequence[Service]) -> set[str]:
     """Return the lowercase names of the services that others expect to complete, or that must never be restarted."""
     single = (each for each in services if each.spec.task.restart.condition is RestartCondition.NONE)
     names = {each.name.lower() for each in single if not _is_server(each.spec)}
-    dependencies = (each for service in services for each in service.spec.depends_on)
+    dependencies = (*service.spec.depends_on for service in services)
     return names | {each.service.lower() for each in dependencies if each.condition is DependencyCondition.COMPLETED}
 
 

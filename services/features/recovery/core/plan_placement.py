@@ -99,7 +99,7 @@ def assign_nodes(
         group = [items[index] for index in indexes]
         names, keys = (
             ", ".join(f"{each.kind} {each.name}" for each in group),
-            [key for each in group for key in each.volumes],
+            [*each.volumes for each in group],
         )
         tasks = [each.spec.task for each in users if each in running]
         engines = {key.engine for each in group if each.problem is None for key in each.volumes if key.engine}
@@ -150,13 +150,13 @@ def _group_items(items: Sequence[DataItem], services: Sequence[Service]) -> list
     for service in services:
         for keys in iter_slot_volumes(service):
             mounted = [by_volume[key] for key in keys if key in by_volume]
-            merged = frozenset(each for index in mounted for each in groups[index])
+            merged = frozenset(*groups[index] for index in mounted)
             groups |= dict.fromkeys(merged, merged)
             for index in mounted[:1]:
                 users[index].append(service)
     distinct = [sorted(group) for group in dict.fromkeys(groups.values())]
     distinct.sort(key=lambda group: -sum(items[index].required_bytes for index in group))
-    return [(group, [each for index in group for each in users[index]]) for group in distinct]
+    return [(group, [*users[index] for index in group]) for group in distinct]
 
 
 class _DiskSpace:
@@ -204,8 +204,8 @@ def inherit_labels(
     is taken, or if it would keep a service off every node.
     """
     specs = [each.spec for each in services]
-    texts = [text for spec in specs for text in spec.task.placement.constraints]
-    texts += (text for spec in specs for port in get_effective_ports(spec) for text in port.ingress.nodes)
+    texts = [*spec.task.placement.constraints for spec in specs]
+    texts += (*port.ingress.nodes for spec in specs for port in get_effective_ports(spec))
     avoided = [text for text in dict.fromkeys(texts) if parse_constraint(text).operator is Operator.DIFFERENT]
     required = {(each.key, each.value) for each in map(parse_constraint, texts) if each.operator is Operator.EQUAL}
     nodes, notes = list(nodes), []

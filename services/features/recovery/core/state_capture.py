@@ -75,7 +75,7 @@ class CapturedState(Struct, frozen=True, kw_only=True):
 
     def compute_digest(self, master_key: str) -> str:
         """Return a digest of the fields that a recovery needs. Without the key, it doesn't help to guess a secret."""
-        objects = [each for group in self.groups for each in group]
+        objects = [*group for group in self.groups]
         services = (each for each in objects if isinstance(each, Service))
         recurring = {each.id for each in services if _is_scheduled(each) or is_recovery_object(each)}
         digest = hmac.new(master_key.encode(), b"swarmbus state digest\0", "sha256")

@@ -77,8 +77,8 @@ class ImageRepository:
     def __init__(self, repository: ResticRepository, snapshots: Iterable[Snapshot]) -> None:
         self._repository = repository
         self._bundles = {each: bundle for each in snapshots if (bundle := read_value(each, _Bundle)) is not None}
-        self._blobs = {blob for each in self._bundles.values() for blob in each.blobs}
-        self._images = {key: blobs for each in self._bundles.values() for key, blobs in each.images.items()}
+        self._blobs = {*each.blobs for each in self._bundles.values()}
+        self._images = {**each.images for each in self._bundles.values()}
 
     def _get_blobs(self, image: str) -> tuple[_Blob, ...]:
         """Return an image's blobs, or nothing unless the repository has all of them."""
@@ -96,7 +96,7 @@ class ImageRepository:
 
     def list_unused_bundles(self, keys: Collection[str]) -> list[Snapshot]:
         """Return the bundles that the images with these store keys don't need."""
-        used = {blob for key in keys for blob in self._images.get(key, ())}
+        used = {*self._images.get(key, ()) for key in keys}
         return [
             x
             for x, each in self._bundles.items()
@@ -116,7 +116,7 @@ class ImageRepository:
                 except SwarmError as error:
                     problems[image] = error.message
                     continue
-                listed = [blob for each in (*group.values(), blobs) for blob in each]
+                listed = [*each for each in (*group.values(), blobs)]
                 if len(listed) > BLOBS_MAX or sum(each.size for each in set(listed) - self._blobs) > BUNDLE_BYTES:
                     problems |= self._save_bundle(group)
                     group = {}

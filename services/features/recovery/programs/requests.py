@@ -177,7 +177,7 @@ def _prune(states: ResticRepository, images: ResticRepository, request: store.Pr
         images.check_integrity(SystemClock().wall(), read_all=images.is_damaged(images.list_all_snapshots()))
     except DataLoss as error:
         raise _explain_damage(images, "images", error.message) from None
-    keys = {*map(get_store_key, request.images), *(key for each in labels if each for key in each.images)}
+    keys = {*map(get_store_key, request.images), *(*each.images for each in labels if each)}
     images.delete_snapshots(ImageRepository(images, bundles.snapshots).list_unused_bundles(keys))
     images.prune()
 

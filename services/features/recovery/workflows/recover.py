@@ -232,7 +232,7 @@ class _Recovery:
         if is_first:  # The lost hosts' clocks may have been ahead of this one.
             sources[0] = replace(sources[0], until=None)
         listings = await _finish_all(x.list_items(context, self._objects, sources, at) for x in self._parts.values())
-        return [item for each in listings for item in each]
+        return [*each for each in listings]
 
     async def _select_items(self, *, is_first: bool) -> None:
         """Select a copy and a node for each item that isn't restored yet. Raises an error if they don't fit."""
@@ -278,8 +278,8 @@ class _Recovery:
             self._objects,
             self._newest,
             current.objects,
-            copied={key for x in self._progress.items if x.item.kind == VOLUME_KIND for key in x.item.volumes},
-            claimed={service_id for each in self._progress.items for service_id in each.list_claimed(stored)},
+            copied={*x.item.volumes for x in self._progress.items if x.item.kind == VOLUME_KIND},
+            claimed={*each.list_claimed(stored) for each in self._progress.items},
             is_rehearsal=self._request.is_rehearsal,
             now=await fetch_cluster_time(self._context),
         )
@@ -379,7 +379,7 @@ class _Recovery:
         users = () if self._progress.has_objects else plan.users
         await self._client.backups.recover((*plan.services, *users), at=self._state.at)
         # An item that failed can remove and create its own services in its next attempt.
-        unfinished = {key for each in self._progress.items if not each.is_restored for key in each.item.service_ids}
+        unfinished = {*each.item.service_ids for each in self._progress.items if not each.is_restored}
         stored = {each.id for each in await self._client.services.list()} - unfinished
         await self._save(
             lambda old: replace(old, has_objects=True, service_ids=tuple(sorted(stored.union(old.service_ids))))

@@ -57,8 +57,8 @@ async def verify_services(context: Context, service_ids: Collection[str], unavai
             raise outcome
     return Verification(
         at=await fetch_cluster_time(context),
-        sites=tuple(site for each in checks for site in each.sites),
-        remarks=tuple(dict.fromkeys(remark for each in checks for remark in each.remarks)),
+        sites=tuple(*each.sites for each in checks),
+        remarks=tuple(dict.fromkeys(*each.remarks for each in checks)),
     )
 
 

@@ -458,7 +458,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
 
 async def _list_needed_objects(context: Context, services: Sequence[Service]) -> set[tuple[str, str]]:
     """Return the types and names of the secrets, configs, and networks that can't be removed while services remain."""
-    specs = [spec for each in services for spec in current_and_rollback_specs(each)]
+    specs = [*current_and_rollback_specs(each) for each in services]
     networks = {each.id: each.name for each in await context.client.networks.list()} if specs else {}
     needed: set[tuple[str, str]] = set()
     for spec in specs:

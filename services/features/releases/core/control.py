@@ -442,7 +442,7 @@ def find_superseded(records: Sequence[ReleaseRecord]) -> Iterator[tuple[Resource
     plans = [each.unpack_plan() for each in records] if len(records) > 1 else []
     for index, record in enumerate(records[:-1]):
         if record.release.state.is_active:
-            names = {name for newer in plans[index + 1 :] for name in _list_conflicts(plans[index], newer)}
+            names = {*_list_conflicts(plans[index], newer) for newer in plans[index + 1 :]}
             reason = f"was superseded by release {records[-1].release.number}, which was started by another client"
             # If one conflict stopped the whole release, its other services would be neither verified nor rolled back.
             # If the release kept the conflicting service, it could roll that service back to the newer release's broken
@@ -483,7 +483,7 @@ def remove_unused_records(state: StoreState, now: float) -> tuple[tuple[Op, ...]
         return () if extension is None else (build_remove_op(extension),), False
     stacks = {get_stack_name(each) for each in state.services.values() if not is_retained(each.spec.annotations)}
     unused = [own for stack, own in by_stack.items() if stack not in stacks and not any(map(is_active_release, own))]
-    due = [each for own in unused if all(_is_expired(one, now) for one in own) for each in own]
+    due = [*own for own in unused if all(_is_expired(one, now) for one in own)]
     return tuple(map(build_remove_op, due[:REMOVED_MAX])), bool(unused)
 
 

@@ -40,11 +40,11 @@ class ReleaseHistory(StackHistory):
                     yield RemovedService(spec=step.old, are_newer_secrets_trusted=is_trusted)
 
     def list_removed_logins(self, view: StoreView, stack: str) -> list[ServiceSpec]:
-        return [each for record in list_active_releases(view, stack) for each in record.removed_logins]
+        return [*record.removed_logins for record in list_active_releases(view, stack)]
 
     def list_admin_images(self, view: StoreView, stack: str) -> set[str]:
         records = decode_releases(each for each in view.resources.values() if get_release_stack(each) == stack)
-        specs = (spec for each in records if each.author is None for spec in each.unpack_plan().specs.values())
+        specs = (*each.unpack_plan().specs.values() for each in records if each.author is None)
         # An admin's release can repeat an operator's spec, and the fake driver's images are never checked.
         return {each.task.container.image for each in specs if is_app_process(each) and each.task.driver != "fake"}
 
@@ -53,7 +53,7 @@ class ReleaseHistory(StackHistory):
         rollbacks = [
             each for each in active if each.release.restores or each.release.state is ReleaseState.ROLLING_BACK
         ]
-        return {config_id for each in rollbacks for config_id in each.config_ids} if rollbacks else None
+        return {*each.config_ids for each in rollbacks} if rollbacks else None
 
     def describe_progress(self, view: StoreView, stack: str) -> tuple[str, ...]:
         releases = (each.release for each in list_active_releases(view, stack))

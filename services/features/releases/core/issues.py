@@ -85,7 +85,7 @@ def _find_issues(context: IssueContext, records: Sequence[ReleaseRecord], index:
         later = [each for each in later if each.state.is_active or each.finished_at >= release.finished_at]
     if release.state.is_active or release.state is ReleaseState.SUCCEEDED or any(each.restores for each in later):
         return
-    deployed = {name for each in later for name in each.images}
+    deployed = {*each.images for each in later}
     if release.images and deployed.issuperset(release.images):
         return
     cause = ""

@@ -20,8 +20,8 @@ def refers_to(spec: ServiceSpec, other: ServiceSpec, files: Iterable[bytes] = ()
     container, name = spec.task.container, other.annotations.name
     host = name.removeprefix(f"{other.annotations.labels.get(STACK_LABEL)}_")
     wanted = {name, host, *(str(each.published_port) for each in other.endpoint.ports if each.published_port)}
-    wanted.update(alias for each in other.task.networks for alias in each.aliases)
-    addresses = (each for data in files for each in _ADDRESS.findall(data.decode("latin-1")))
+    wanted.update(*each.aliases for each in other.task.networks)
+    addresses = (*_ADDRESS.findall(data.decode("latin-1")) for data in files)
     values = (each.partition("=")[2] for each in container.env)
     texts = (*values, *addresses, *container.command, *container.args, *(each.service for each in spec.depends_on))
     return any(wanted.intersection(each.findall(text)) for text in texts for each in _WORDS)

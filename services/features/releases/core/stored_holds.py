@@ -52,7 +52,7 @@ def save_status(state: StoreState, release_id: ResourceId, status: ReleaseStatus
     if status.state.is_active:
         return update_status(state, release_id, replace(status, holds=holds), now)
     ops = list(update_status(state, release_id, replace(status, holds=()), now))
-    changed = (each for hold in holds for each in _pause_update(state, record, hold))
+    changed = (*_pause_update(state, record, hold) for hold in holds)
     # The release must end even if a transaction can't hold all the tasks.
     free_bytes = BYTES_MAX // 2 - sum(len(op.object) for op in ops)
     for op in map(build_update_op, islice(changed, OPS_MAX - len(ops))):

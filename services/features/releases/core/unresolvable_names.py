@@ -40,7 +40,7 @@ def find_unresolvable_names(file: StackFile, changed: Iterable[ServiceSpec]) -> 
         # another stack's service or that DNS server may provide the name.
         if not networks.isdisjoint(external) or container.nameservers or container.dns_search:
             continue
-        known = {part for entry in container.hosts for part in re.split(r"[\s:=]", entry)}
+        known = {*re.split(r"[\s:=]", entry) for entry in container.hosts}
         for where, host in dict.fromkeys(_iter_host_references(spec)):
             target = declared.get(f"{file.name}_{host}") or declared.get(host)
             if target is None or target is declared[name] or host in known:

@@ -185,7 +185,7 @@ class ApiDeployment(Deployment):
                 raise errors[0]
             failed = DeployFailed(f"failed to deploy stack {plan.stack!r}: {'; '.join(map(str, errors))}")
             failed.failures = self.failures
-            failed.__notes__ = [note for error in errors for note in get_hints(error)]
+            failed.__notes__ = [*get_hints(error) for error in errors]
             raise failed
         steps = [(each.verb, each.noun, each.name) for each in (*plan.provided, *plan.payloads)]
         steps += [(step.verb.value, "service", step.name) for step in plan.steps]

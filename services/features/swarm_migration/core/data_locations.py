@@ -28,7 +28,7 @@ def list_written(spec: ServiceSpec | SpecVersion, cluster: Cluster | None = None
 def list_volumes(old: OldService, cluster: Cluster) -> set[DataLocation]:
     """Return the local volumes of all of a service's slots."""
     spec, slots = old.convert(), old.record.slots or [(1, "")]
-    volumes = (each for slot, _ in slots for each in list_slot_volume_mounts(spec, "", slot))
+    volumes = (*list_slot_volume_mounts(spec, "", slot) for slot, _ in slots)
     return {locate(each.key.name, each.mount.volume_driver_options, cluster) for each in volumes}
 
 

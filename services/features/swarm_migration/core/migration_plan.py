@@ -195,7 +195,7 @@ def check_anonymous_volumes(
     if step.action is not Action.MIGRATE or old is None or old.is_standby or not old.record.slots:
         return step
     own, image = [each for each in containers if each.service_id == old.id], old.spec.template.image
-    paths = {path for each in own for path in each.anonymous_volume_paths} if own else {*image_volumes.get(image, ())}
+    paths = {*each.anonymous_volume_paths for each in own} if own else {*image_volumes.get(image, ())}
     declared = old.convert().task.container.mounts
     paths -= {each.target for each in declared}  # Exited containers of an earlier spec still have their volumes.
     paths |= {each.target for each in declared if each.type is MountType.VOLUME and not each.source}

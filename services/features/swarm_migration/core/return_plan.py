@@ -61,7 +61,7 @@ def _plan_restore(old: OldService, docker: DockerSwarmState, cluster: Cluster, s
         return step.block(DUPLICATE)
     spec = old.convert()
     names: dict[str | None, str] = {node.id: node.description.hostname for node in view.nodes.values()}
-    volumes = [each for slot, _ in old.record.slots or [(1, "")] for each in list_slot_volume_mounts(spec, "", slot)]
+    volumes = [*list_slot_volume_mounts(spec, "", slot) for slot, _ in old.record.slots or [(1, "")]]
     pins = [view.find_pinned_volume(each.key) for each in volumes if not is_volume_unpinned(view, spec, each)]
     pinned = {names.get(each.node_id, each.node_id) for each in pins if each}
     hosts = set() if is_global(spec) else pinned or list_recorded_hosts(old, docker)

@@ -73,7 +73,7 @@ def with_secret_values(
     needed = find_dependencies(specs, {}) - cluster.ids.keys()
     secrets = [each for each in docker.secrets if (Kind.SECRET, each.name) in needed]
     values = {each.name: value for each in secrets if (value := source.read_secret(each, docker.tasks))}
-    is_mounted = any(found for each in secrets if each.name not in values for found in each.iter_files(docker.tasks))
+    is_mounted = any(*each.iter_files(docker.tasks) for each in secrets if each.name not in values)
     return replace(docker, secret_values=values, node_id=source.read_node_id() if is_mounted else "")
 
 

@@ -167,7 +167,7 @@ class Cutover(DeploymentObserver):
         # Only the published ports count, because a return expects them to respond in the same way.
         docker, host = self._docker.read_state(), replace(self._docker.read_host(), containers={})
         olds = [x for x in list_old_services(docker, self._plan.stack) if x.name in specs and not x.is_standby]
-        checks = (check for old in olds for check in list_docker_checks(old, None, docker, host, self._plan))
+        checks = (*list_docker_checks(old, None, docker, host, self._plan) for old in olds)
         results = [x for x in await send_checks(self._context.client, checks, BASELINE_TIMEOUT_S) if x[1].is_conclusive]
         return {
             old.name: replace(
@@ -230,7 +230,7 @@ class Cutover(DeploymentObserver):
         docker, cluster = await self._fetch_clusters()
         running = list_running_services(cluster)
         olds = [each for each in list_old_services(docker, self._plan.stack) if each.name in running]
-        checks = (check for old in olds for check in list_swarmbus_checks(old, cluster, self._plan))
+        checks = (*list_swarmbus_checks(old, cluster, self._plan) for old in olds)
         results = await send_checks(self._context.client, checks, RESPONSE_TIMEOUT_S)
         self._baseline = responses.build_baseline(results)
         broken = {
@@ -312,9 +312,7 @@ class Cutover(DeploymentObserver):
 
         async def list_checks() -> list[PortCheck]:
             state, host = await fetch_checked_state(), self._docker.read_host()
-            checks = (
-                x for old in watched for x in list_docker_checks(old, current.get(old.name), state, host, self._plan)
-            )
+            checks = (*list_docker_checks(old, current.get(old.name), state, host, self._plan) for old in watched)
             return [responses.with_baseline(each, self._baseline) for each in checks]
 
         try:

@@ -54,7 +54,7 @@ class DockerSwarm:
         networks = [DockerNetwork.parse(each) for each in self._get(f"/networks?filters={SWARM_SCOPE_FILTER}")]
         nodes = [DockerNode.parse(each) for each in self._get("/nodes")]
         # The list omits the built-in networks, such as host.
-        unlisted = {each for service in services for each in service.spec.network_ids} - {each.id for each in networks}
+        unlisted = {*service.spec.network_ids for service in services} - {each.id for each in networks}
         networks += (DockerNetwork.parse({**self._get(f"/networks/{each}"), "Id": each}) for each in sorted(unlisted))
         return DockerSwarmState(
             nodes=nodes,

@@ -56,7 +56,7 @@ def list_coverage(view: StoreView, now: float, since: float = 0.0) -> list[ItemC
             item = replace(item, problem=problem, remedy=suggest("run ", swarmctl("why")))
         if volume.held.made_at or key in jobs:
             found.append(item)
-    return found + [each for part in load_parts(ClusterBackupsPart) for each in part.list_coverage(view, now)]
+    return found + [*part.list_coverage(view, now) for part in load_parts(ClusterBackupsPart)]
 
 
 def _is_waiting_to_stop(view: StoreView, job: Service) -> bool:

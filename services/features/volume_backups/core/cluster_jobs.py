@@ -163,7 +163,7 @@ def list_wanted_jobs(
     own = {backup.volume: job for job, backup in iter_backup_jobs(view) if not is_cluster_job(job.spec)}
     plain = list_plain_volumes(view.services.values(), view.local_volumes.values(), view.configs.values())
     specs = [_build_volume_job(destination, key, own.get(key)) for key in plain]
-    specs += (spec for part in load_parts(ClusterBackupsPart) for spec in part.list_jobs(view, destination))
+    specs += (*part.list_jobs(view, destination) for part in load_parts(ClusterBackupsPart))
     wanted: dict[VolumeKey, ServiceSpec] = {}
     taken = {each.name.lower() for each in view.services.values()}
     for spec in specs:
@@ -191,10 +191,8 @@ def list_plain_volumes(
     services = list(services)
     system = {find_system_volume(each.spec) for each in services}
     pinned = {get_volume_key(each.held): each for each in volumes if each.kept and not is_system_volume(each, system)}
-    excluded = {key for each in services for key in list_node_bound_volumes(each.spec)}
-    excluded.update(
-        key for part in load_parts(ClusterBackupsPart) for key in part.list_claimed_volumes(services, pinned)
-    )
+    excluded = {*list_node_bound_volumes(each.spec) for each in services}
+    excluded.update(*part.list_claimed_volumes(services, pinned) for part in load_parts(ClusterBackupsPart))
     excluded.update(iter_expiring_volumes(services, pinned, configs))
     return {key: pinned[key] for key in sorted(pinned.keys() - excluded)}
 

@@ -102,7 +102,7 @@ class VolumeRestoreLoop(FilteredServiceLoop):
         if self._is_obsolete(view, job, restore, targets):
             created = (get_or_build_copy(view, each, restore.volume) for each in targets[-1:])
             unused = [each for each in created if done is not None or (each.held.made_at and _is_newer(each, job))]
-            old = (copy for each in unused if pinned is not None for copy in mark_copy_old(view, pinned, each.node_id))
+            old = (*mark_copy_old(view, pinned, each.node_id) for each in unused if pinned is not None)
             yield AtomicWriteStep(key=job.id, puts=tuple(old), removes=(job,))
         elif done is not None and done.node_id is not None and _can_apply(view, job, done, pinned):
             if pinned is not None and is_on_former_node(view, pinned) and self._pinning.is_report_expected(view, now):

@@ -94,7 +94,7 @@ def choose_target(
         and satisfies_all_constraints(node, rules)
         and all(driver in node.description.drivers for driver in drivers)
     ]
-    tasks = {task for each in copies.values() if each.volume.kept for task in each.used_by}
+    tasks = {*each.used_by for each in copies.values() if each.volume.kept}
     with_others = {
         each.volume.node_id
         for each in volumes

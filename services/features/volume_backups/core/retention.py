@@ -37,7 +37,7 @@ def list_expired_snapshots(
     retained = {
         written,
         next(restorable, written),
-        *(each for flag in keep for each in _apply_rule(flag, own, written)),
+        *(*_apply_rule(flag, own, written) for flag in keep),
     }
     # Concurrent writers are distinguished by their snapshots of the same number, and by the successors of those.
     positions = Counter((x.branch, x.number) for x in {each.lineage for each in snapshots} if x.number)

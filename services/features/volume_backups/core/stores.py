@@ -67,7 +67,7 @@ def describe_backups_on_node(view: StoreView, node_id: NodeId) -> str:
     found = [(service, store) for service, store in iter_backup_stores(view) if store.node_id == node_id]
     if not found:
         return ""
-    volumes = [name for service, store in found for name in list_volumes_in_store(view, service, store)]
+    volumes = [*list_volumes_in_store(view, service, store) for service, store in found]
     paths = format_name_list(store.path for _, store in found)
     remove = f"`swarmctl service rm {' '.join(sorted(service.name for service, _ in found))}`"
     if own := sorted(key.name for service, _ in found for key in list_node_bound_volumes(service.spec)):

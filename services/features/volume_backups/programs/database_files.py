@@ -110,7 +110,7 @@ def _find_server(directory: Path, entries: _Entries, is_changed: IsChanged, *, i
     for engine, names, lock in _SERVERS:
         if entries.keys() >= names:
             is_running = is_in_use and lock in entries and entries[lock].st_size > 0
-            statuses = (status for _, each in _walk(directory) for status in each.values())
+            statuses = (*each.values() for _, each in _walk(directory))
             database = Database(engine, directory, is_running or any(map(is_changed, statuses)))
             copy = directory / BASE_BACKUP
             has_copy = engine == POSTGRESQL and BASE_BACKUP in entries and stat.S_ISDIR(entries[BASE_BACKUP].st_mode)

@@ -159,7 +159,7 @@ def find_volume_consumers(services: Iterable[Service], key: VolumeKey) -> list[S
 def get_consumer_constraints(services: Iterable[Service], key: VolumeKey) -> tuple[str, ...]:
     """Return the placement constraints of the services that mount a volume."""
     users = (user.spec.task.placement for user in find_volume_consumers(services, key))
-    return tuple(dict.fromkeys(each for placement in users for each in placement.constraints))
+    return tuple(dict.fromkeys(*placement.constraints for placement in users))
 
 
 def build_default_backup_job(services: Sequence[Service], key: VolumeKey) -> ServiceSpec:

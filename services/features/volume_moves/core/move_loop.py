@@ -182,8 +182,8 @@ class VolumeMoveLoop:
             if is_possible and service.id == min(each.id for each in jobs):
                 yield AtomicWriteStep(
                     key=service.id,
-                    puts=tuple(copy for each in group.volumes for copy in _copies_after_move(view, each, move.target)),
-                    removes=tuple(each for job in jobs for each in _move_job_and_receiver(view, job)),
+                    puts=tuple(*_copies_after_move(view, each, move.target) for each in group.volumes),
+                    removes=tuple(*_move_job_and_receiver(view, job) for job in jobs),
                 )
         if not is_possible:
             # Tasks resume on the source, so the finished copy becomes outdated. Unmarked, it could later pass for the
@@ -277,7 +277,7 @@ def _add_move_secret_removal(view: PlannerView, steps: Iterable[AtomicWriteStep]
         services = [each for each in step.removes if isinstance(each, Service)]
         removed.update(each.id for each in services)
         unused: list[Secret] = []
-        for secret_id in sorted({each for service in services for each in list_own_secret_ids(service.spec)}):
+        for secret_id in sorted({*list_own_secret_ids(service.spec) for service in services}):
             others = (each.spec.task.container for each in view.services.values() if each.id not in removed)
             is_used = any(each.secret_id == secret_id for container in others for each in container.secrets)
             if not is_used and (secret := view.secrets.get(secret_id)) is not None:

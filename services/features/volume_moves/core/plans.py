@@ -182,9 +182,7 @@ def describe_destination_problem(view: PlannerView, group: MoveGroup, node_id: N
         constraints = service.spec.task.placement.constraints
         if unmet := [each for each in constraints if not satisfies_constraint(node, parse_constraint(each))]:
             return f"{service.name} cannot run on {node.name}, which does not satisfy {', '.join(unmet)}"
-    return _simulate_scheduling(
-        view, node, [task for service, slot in group.slots for task in _list_next_tasks(view, service, slot)]
-    )
+    return _simulate_scheduling(view, node, [*_list_next_tasks(view, service, slot) for service, slot in group.slots])
 
 
 def _list_next_tasks(view: PlannerView, service: Service, slot: int) -> Iterator[Task]:

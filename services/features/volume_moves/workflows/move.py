@@ -255,7 +255,7 @@ async def move_volumes_off(context: Context, refs: Iterable[str], on_moved: Call
     try:
         for number in range(MOVES_MAX * len(leaving)):
             entries = await context.client.volumes.list_local(Filters(node_ids=leaving))
-            bound = {key for each in await context.client.services.list() for key in list_node_bound_volumes(each.spec)}
+            bound = {*list_node_bound_volumes(each.spec) for each in await context.client.services.list()}
             requests = [
                 VolumeMoveRequest(volume=get_volume_key(each.volume.held), excluded=leaving)
                 for each in entries

@@ -69,9 +69,8 @@ def build_nftables_script(routes: Sequence[Route], node_id: str, listen_addresse
     """
     name = table_name(node_id)
     rules = [
-        rule
+        *_build_route_rules(route, node_id, listen_addresses.get(route.port_key, ()))
         for route in filter_nftables_routes(routes)
-        for rule in _build_route_rules(route, node_id, listen_addresses.get(route.port_key, ()))
     ]
     lines = [f"table inet {name}", f"delete table inet {name}"]
     if rules:

@@ -108,7 +108,7 @@ class NodeFirewalls:
                 ranges = found.setdefault((port.protocol, block, tuple(each.id for each in nodes), is_elsewhere), [])
                 first = ranges.pop().first if ranges and ranges[-1].last >= number - 1 else number
                 ranges.append(BlockedPort(port.protocol, first, number, block, tuple(nodes), is_elsewhere))
-        return sorted((each for ranges in found.values() for each in ranges), key=lambda each: each.first)
+        return sorted((*ranges for ranges in found.values()), key=lambda each: each.first)
 
     def _has_other_node(self, spec: ServiceSpec, port: PortConfig, blocking: Iterable[Iterable[Node]]) -> bool:
         """Return whether another node serves the same tasks, at an address that other hosts can reach."""

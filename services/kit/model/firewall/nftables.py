@@ -72,10 +72,9 @@ def has_iptables_rules(ruleset: Ruleset, family: str, table: str) -> bool:
 def list_docker_nat_versions(ruleset: Ruleset) -> set[int]:
     """Return the IP versions for which Docker forwards published ports with DNAT."""
     return {
-        version
+        *_VERSIONS[each["family"]]
         for each in _list_objects(ruleset, "chain")
         if (each["table"], each["name"]) == ("nat", "DOCKER") or each["table"] == _DOCKER_TABLE
-        for version in _VERSIONS[each["family"]]
     }
 
 
@@ -113,7 +112,7 @@ def parse_nftables(ruleset: Ruleset, sets: Ruleset) -> Iterator[BaseChain]:
 def _parse_rule(statements: Ruleset, sets: Mapping[str, Any]) -> Iterator[Rule]:
     """Yield no rule if the statements don't decide anything, and one for each element of a verdict map."""
     conditions: list[Condition] = []
-    for kind, body in (item for each in statements for item in each.items()):
+    for kind, body in (*each.items() for each in statements):
         if kind == "match":
             conditions += _parse_match(body["left"], body["op"], body["right"], sets)
         elif kind in _CONDITIONAL or (kind == "xt" and body and body.get("type") == "match"):

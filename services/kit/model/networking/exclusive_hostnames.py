@@ -43,7 +43,7 @@ def find_hostname_overlap(owned: Sequence[PortConfig], others: Iterable[PortConf
 
     Both arguments are results of ``list_served_ports``.
     """
-    if not (hosts := {host for port in owned for host in get_routed_hostnames(port.ingress)}):
+    if not (hosts := {*get_routed_hostnames(port.ingress) for port in owned}):
         return ""
     numbers = {port.published_port for port in owned}
     for port in others:

@@ -52,7 +52,7 @@ def list_covered_ports(spec: ServiceSpec) -> list[PortConfig]:
 
 def list_foreign_login_headers(port: PortConfig, ports: Iterable[PortConfig]) -> list[str]:
     """Return the headers that only the logins of other ports set. The target trusts them, so this port removes them."""
-    names = {name for each in _select_siblings(port, ports) for name in _list_login_headers(each.ingress)}
+    names = {*_list_login_headers(each.ingress) for each in _select_siblings(port, ports)}
     return sorted(names - _list_login_headers(port.ingress) - _CREDENTIAL_HEADERS)
 
 

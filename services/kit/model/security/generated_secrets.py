@@ -48,7 +48,7 @@ def select_trusted_specs(
     if not (privilege := admin_only.describe(spec)):
         return existing
     trusted = [each for each in existing if admin_only.describe(each, is_current=True)]
-    names = {*declared, *(name for each in existing for name in _list_generated_names(each))}
+    names = {*declared, *(*_list_generated_names(each) for each in existing)}
     missing = sorted(names - collect_variables([spec, *trusted]).keys())
     lost = [name for name in missing if name not in already_set and find_generated_secret(list(existing), name)]
     if lost and all(each.annotations.name != spec.annotations.name for each in trusted):
@@ -69,7 +69,7 @@ def retain_generated_secrets(spec: ServiceSpec, existing: Iterable[ServiceSpec])
 
 def collect_generated_secrets(existing: Iterable[ServiceSpec]) -> dict[str, str]:
     deployed = [without_app_variables(each) for each in existing if GENERATED_LABEL in each.annotations.labels]
-    names = sorted({name for each in deployed for name in _list_generated_names(each)})
+    names = sorted({*_list_generated_names(each) for each in deployed})
     return {name: secret for name in names if (secret := find_generated_secret(deployed, name))}
 
 

@@ -21,7 +21,7 @@ def build_host_volume_report(volumes: Collection[VolumeKey], mounted: Collection
 
 def list_host_volumes(nodes: Iterable[Node]) -> frozenset[VolumeKey]:
     """Return the volume names that are host volumes on any node."""
-    return frozenset(each for node in nodes for each in HOST_VOLUMES.read(node).volumes)
+    return frozenset(*HOST_VOLUMES.read(node).volumes for node in nodes)
 
 
 def reports_host_volumes(node: Node) -> bool:

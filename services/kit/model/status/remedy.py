@@ -90,7 +90,7 @@ def suggest(*parts: str | Remedy) -> Remedy:
 
 def join_remedies(separator: str, parts: Iterable[str | Remedy]) -> Remedy:
     parts = tuple(parts)
-    commands = (command for part in parts if isinstance(part, Remedy) for command in part.commands)
+    commands = (*part.commands for part in parts if isinstance(part, Remedy))
     return Remedy(text=separator.join(map(str, parts)), commands=tuple(dict.fromkeys(commands)))
 
 

@@ -157,7 +157,7 @@ def _split_commands(arguments: Sequence[str]) -> Iterator[list[str]]:
 
 
 def _find_directory(engine: _Engine, flags: Sequence[str], container: ContainerSpec) -> str:
-    tokens = [part for each in flags for part in each.split("=", 1)]
+    tokens = [*each.split("=", 1) for each in flags]
     values = [value for flag, value in itertools.pairwise(tokens) if flag == engine.directory_flags]
     if engine.name == POSTGRESQL:
         values += _list_pgdata(container)

@@ -110,7 +110,7 @@ def list_source_names(source: str) -> tuple[str, ...]:
 
 def list_volume_sources(template: TaskSpec) -> list[str]:
     """Return the sources of a task spec's local volumes, with ``SLOT_SUFFIX`` expanded."""
-    return [name for mount in find_local_volume_mounts(template) for name in list_source_names(mount.source)]
+    return [*list_source_names(mount.source) for mount in find_local_volume_mounts(template)]
 
 
 def is_background_copy(template: TaskSpec) -> bool:

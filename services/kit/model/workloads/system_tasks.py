@@ -137,5 +137,5 @@ def is_system_volume(volume: LocalVolume, system_volumes: Container[VolumeKey | 
 @cache
 def _load_kinds() -> Mapping[str, type[SystemTask]]:
     kinds: list[type[SystemTask]] = [ImageStore, StackImageStore]
-    kinds += (kind for part in load_parts(ObjectsPart) for kind in part.system_tasks)
+    kinds += (*part.system_tasks for part in load_parts(ObjectsPart))
     return {kind.KIND: kind for kind in kinds}

@@ -162,7 +162,7 @@ def suggest_volume(spec: ServiceSpec, paths: Iterable[WrittenPath]) -> Remedy:
 
 
 def describe_retained(retained: Sequence[WrittenFiles]) -> str:
-    paths = format_paths(path for each in retained for path in each.missing_paths)
+    paths = format_paths(*each.missing_paths for each in retained)
     end = min((each.expires_at for each in retained if each.expires_at), default=0.0)
     duration = f"until {format_timestamp(end)}" if end else "for a week"
     return f"new tasks of {retained[0].stack} start without the earlier {paths}; the node keeps those files {duration}"

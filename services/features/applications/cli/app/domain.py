@@ -66,7 +66,7 @@ async def _run_domain(context: Context, flags: argparse.Namespace) -> CommandExi
     rows = [(each.name, each.certificate, each.dns) for each in found]
     show_list(context, flags, found, ("DOMAIN", "CERTIFICATE", "DNS"), rows)
     output.flush()
-    for line in (line for each in found for line in _list_warnings(each, is_new=each.name in hosts)):
+    for line in (*_list_warnings(each, is_new=each.name in hosts) for each in found):
         output.print_to_stderr(replace_control_chars(line))
     return CommandExitCode.OK
 

@@ -76,7 +76,7 @@ def plan_databases(
 ) -> DatabasePlan:
     """Return the missing databases. ``required`` names the variables without which the application fails."""
     items, notes, seen = list[SetupItem](), list[str](), set[DatabaseKind]()
-    variables = {name for each in state.databases for name in each.variables}
+    variables = {*each.variables for each in state.databases}
     uses_server = any(each.prefix and each.kind is DatabaseKind.POSTGRES for each in state.databases)
     merged, sqlite_files = _merge_needs(needs.databases, declared), needs.sqlite_files
     for need, is_declared in merged:
@@ -149,8 +149,8 @@ def _has_own_data(
     attached = [each for each in state.databases if each.prefix and each.kind is not DatabaseKind.REDIS]
     if not all(each.is_own or each.is_for_preview for each in attached):
         return False
-    addresses = {name for each in storage for name in list_address_variables(each)}
-    supplied = {name for each in attached for name in each.variables}
+    addresses = {*list_address_variables(each) for each in storage}
+    supplied = {*each.variables for each in attached}
     supplied.update(name for x in planned for name in (*x.need.variables, *_USUAL_TEMPLATES.get(x.need.kind, ())))
     for name in addresses.union(*(_USUAL_ADDRESSES[each.kind] for each in storage)):
         value, is_replaced = state.environment.get(name, ""), name in state.defaults and name in supplied
@@ -175,7 +175,7 @@ def _merge_needs(detected: Sequence[DatabaseNeed], declared: Sequence[DatabaseNe
             merged.append((need, False))
             continue
         first, is_declared = merged[index]
-        others = {name for each in declared for name in each.variables}
+        others = {*each.variables for each in declared}
         added = {name: text for name, text in need.variables.items() if name not in others}
         merged[index] = first._replace(variables={**added, **first.variables}), is_declared
     return [

@@ -93,7 +93,7 @@ def list_offered(items: Sequence[SetupItem], *, can_keep_files: bool) -> tuple[s
 
     ``can_keep_files`` is set if a setup adds a volume for the SQLite files that it finds in running tasks.
     """
-    offered = [problem for each in items for problem in each.fixes]
+    offered = [*each.fixes for each in items]
     kinds = {each.database.need.kind for each in items if each.database}
     offered += (problem for kind, problem in FIXABLE_DATABASES.items() if kind in kinds)
     # The command of a manual item precedes the setup, and its restart would delete the files.

@@ -131,7 +131,7 @@ def split_statements(text: str) -> list[str]:
 def join_statements(statements: Sequence[str]) -> str:
     """Return one line that runs the statements, and stops at the first one that fails."""
     if any("\n" in each or "[[" in each for each in statements):
-        lines = [line for each in statements for line in each.split("\n")]
+        lines = [*each.split("\n") for each in statements]
         return f"""bash -ec "$(printf '%s\\n' {shlex.join(lines)})\""""
     return " && ".join(f"{{ {each}; }}" if "||" in each and len(statements) > 1 else each for each in statements)
 

@@ -33,7 +33,7 @@ def read_app_manifest(directory: Path, preferred: str = "") -> AppManifest:
         return AppManifest()
     chosen, *others = found
     unused = (f"{each.file} is ignored, because {chosen.file} is used" for each in others if each.has_settings)
-    errors = (warning for each in others if each.read_error for warning in each.warnings)
+    errors = (*each.warnings for each in others if each.read_error)
     return chosen._replace(warnings=(*chosen.warnings, *unused, *errors))
 
 
@@ -52,7 +52,7 @@ def _read_file(directory: Path, name: str) -> AppManifest:
         manifest = manifest._replace(
             databases=manifest.databases[:DATABASES_MAX], warnings=(*manifest.warnings, warning)
         )
-    attached = {variable for each in manifest.databases for variable in each.variables}
+    attached = {*each.variables for each in manifest.databases}
     unset = (each.name for each in manifest.variables if each.is_required and not (each.value or each.is_generated))
     needs = (classify_variable(each, name) for each in unset if each not in attached and is_variable_name(each))
     return manifest._replace(needs=(*manifest.needs, *needs))

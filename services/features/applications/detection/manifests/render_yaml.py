@@ -148,7 +148,7 @@ def _load(directory: Path) -> Table:
 
 
 def _with_merged_keys(table: Table) -> Table:
-    merged = {key: value for each in reversed(list_tables(table.get("<<"))) for key, value in each.items()}
+    merged = {**each for each in reversed(list_tables(table.get("<<")))}
     return {key: value for key, value in {**merged, **table}.items() if key != "<<"}
 
 
@@ -288,7 +288,7 @@ def _list_address_needs(directory: Path, main: Table) -> Iterator[VariableNeed]:
     if main.get("type") != "web":
         return
     files = find_source_files(directory, (".py", ".js", ".mjs", ".cjs", ".ts", ".go", ".sh"))
-    read = {name for file in files for name in re.findall(r"RENDER_EXTERNAL_\w+", read_optional_text(directory / file))}
+    read = {*re.findall(r"RENDER_EXTERNAL_\w+", read_optional_text(directory / file)) for file in files}
     for name in sorted(read & ADDRESS_VARIABLES.keys()):
         yield VariableNeed(name, VariableRole.HOST, RENDER_YAML, ADDRESS_VARIABLES[name])
 

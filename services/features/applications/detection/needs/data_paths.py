@@ -56,7 +56,7 @@ def list_image_volumes(directory: Path, *, is_image: bool) -> tuple[list[str], l
 
 
 def _has_code(directory: Path) -> bool:
-    names = (name for _, _, files in os.walk(directory) for name in files)
+    names = (*files for _, _, files in os.walk(directory))
     return any(name.endswith(_CODE_SUFFIXES) for name in islice(names, _ENTRIES_MAX))
 
 

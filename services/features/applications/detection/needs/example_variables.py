@@ -41,9 +41,7 @@ def list_example_variables(directory: Path) -> tuple[VariableNeed, ...]:
 
 def read_example_settings(directory: Path) -> dict[str, str]:
     """Return the short example values, except for credentials, ports, debug switches, and database settings."""
-    found = (
-        x for path in _list_example_files(directory) for x in _PLAIN_SETTING.findall(read_source_text(directory / path))
-    )
+    found = (*_PLAIN_SETTING.findall(read_source_text(directory / path)) for path in _list_example_files(directory))
     names = {each.name for each in list_example_variables(directory) if each.role is VariableRole.OTHER}
     return {x: value for x, value in found if x in names and not _UNSUITED.search(x) and not find_database_field(x)}
 

@@ -200,7 +200,7 @@ def _build_endpoint(state: StoreState, app: str, host: str) -> specs.EndpointSpe
     """Return the webhook's route, with the port-wide settings of the services that share its port."""
     if not host:
         return specs.EndpointSpec()
-    ports = (port for each in state.services.values() for port in list_served_ports(each.spec))
+    ports = (*list_served_ports(each.spec) for each in state.services.values())
     peers = (each.ingress for each in ports if each.published_port == HTTPS_PORT and is_port_shareable(each))
     peer = max(peers, key=lambda each: each.http is not None, default=specs.IngressConfig())
     limits = {name: getattr(peer.http or specs.HttpConfig(), name) for name in ("head_bytes_max", "head_timeout_s")}

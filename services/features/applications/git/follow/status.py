@@ -73,7 +73,7 @@ def describe_follow(context: IssueContext, stack: str) -> Iterator[str]:
 
 
 def find_follow_issues(context: IssueContext) -> Iterator[Issue]:
-    return (issue for each in list_follows(context.state) if each.settings for issue in _find_issues(context, each))
+    return (*_find_issues(context, each) for each in list_follows(context.state) if each.settings)
 
 
 def _find_issues(context: IssueContext, follow: Follow) -> Iterator[Issue]:

@@ -87,12 +87,12 @@ async def protect_files(
         planned = {each.name: replace(each, spec=specs[each.name]) for each in processes if each.name in specs}
         own = (each.files for each in found if each.files.service_name in planned)
         file_moves.report_superseded(context, found, [mark_superseded(x, planned[x.service_name]) for x in own])
-        if is_dry_run and (paths := [path for each in endangered for path in each.files.missing_paths]):
+        if is_dry_run and (paths := [*each.files.missing_paths for each in endangered]):
             note(f"warning: the new tasks start without {format_paths(paths)}; the node keeps those files for a week")
         elif not options.wait:
             report_retained(context, endangered)
         return replace(plan, steps=tuple(_keep_open_move(each, found) for each in plan.steps))
-    locations = ", ".join(sorted({location for each in carry.moves.values() for location in each.paths.values()}))
+    locations = ", ".join(sorted({*each.paths.values() for each in carry.moves.values()}))
     reason = ", because a new task would start with an empty database" if carry.added else ""
     note(f"{'the release first moves' if is_dry_run else 'moving'} {locations} to a volume{reason}")
     if is_dry_run:
@@ -130,7 +130,7 @@ def _keep_open_move(step: ReleaseStep, found: Sequence[TaskFiles]) -> ReleaseSte
     if step.old is None or step.spec is None:
         return step
     move = read_move(step.old.task)
-    waiting = (path for each in found if each.files.id in move.sources for path in each.files.missing_paths)
+    waiting = (*each.files.missing_paths for each in found if each.files.id in move.sources)
     is_open = any(is_covered(each.path, move.paths) for each in waiting)
     return replace(step, spec=with_move(step.spec, move)) if is_open else step
 
@@ -159,7 +159,7 @@ class _Planner:
         self._app = plan.stack
         self._all_specs = [each.spec for each in plan.steps if each.spec is not None]
         self._specs = list(filter(is_app_process, self._all_specs))
-        self._planned = parse_persistent_paths(x for each in self._specs for x in list_persistent_paths(each))
+        self._planned = parse_persistent_paths(*list_persistent_paths(each) for each in self._specs)
         self._processes = processes
         self._running = running
         self._may_drop = may_drop

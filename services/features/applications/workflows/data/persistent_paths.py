@@ -74,7 +74,7 @@ async def apply_persistent_paths(
     """
     names = {each.annotations.name for each in file.services}
     specs = (each.spec for each in existing if each.name in names)
-    deployed = list(dict.fromkeys(entry for spec in specs for entry in model.list_persistent_paths(spec)))
+    deployed = list(dict.fromkeys(*model.list_persistent_paths(spec) for spec in specs))
     variables = await fetch_variables(context.client, file.name)
     file, value = with_used_variables(file, variables, [PERSISTENT_PATHS]), variables.values.get(PERSISTENT_PATHS, "")
     stored = deployed if value == REDACTED_VALUE else value.split(",")

@@ -36,7 +36,7 @@ async def restore_files(context: Context, app: str, ids: Sequence[str], *, is_co
     found = await fetch_files(context, services)
     retained = _select_retained(app, found, ids)
     receiver = await _choose_receiver(context, app, processes, retained[-1])
-    deployed = [entry for each in processes for entry in list_persistent_paths(each.spec)]
+    deployed = [*list_persistent_paths(each.spec) for each in processes]
     pinned = {each.node_id for each in (await file_moves.list_volumes(context, app, deployed)).values()}
     node = next((each.node for each in reversed(retained) if each.node in pinned), retained[-1].node)
     retained, distant = [x for x in retained if x.node == node], [x for x in retained if x.node != node]
@@ -90,14 +90,14 @@ async def _report_distant(
         name, own = (await context.fetch_node_names())[node], [x.files for x in distant if x.node == node]
         moves = file_moves.format_volume_moves(sorted(file_moves.list_volume_names(app, entries)), name)
         restore = " ".join(("swarmctl app files restore", *(x.id for x in own if x.id in ids), "-a", app))
-        paths = format_paths(path for each in own for path in each.missing_paths or each.paths)
+        paths = format_paths(*(each.missing_paths or each.paths) for each in own)
         context.output.print_to_stderr(f"warning: the restore is incomplete: node {name} has more files in {paths}")
         context.output.print_to_stderr(f"  hint: to add them, run `{moves} && {restore}`")
 
 
 def _check_distant_databases(app: str, running: Sequence[TaskFiles], sources: Sequence[TaskFiles]) -> None:
     """Raise FailedPrecondition if the application would leave a larger database behind on another node."""
-    for path in (path for each in running for path in each.databases):
+    for path in (*each.databases for each in running):
         versions = (x for each in sources for x in each.files.missing_databases if x.path == path.path)
         if path.content_bytes > max((each.content_bytes for each in versions), default=0):
             raise FailedPrecondition(
@@ -110,7 +110,7 @@ async def list_absent_files(context: Context, app: str) -> list[str]:
     """Return the IDs of the files of the current services' earlier tasks whose paths now have no data."""
     processes = await list_app_processes(context, app)
     found = [each for each in await fetch_files(context, processes) if not each.is_from_job]
-    deployed = [entry for each in processes for entry in list_persistent_paths(each.spec)]
+    deployed = [*list_persistent_paths(each.spec) for each in processes]
     present = (*deployed, *list_entries([each for each in found if each.is_in_use and each.files.content_bytes]))
 
     def is_absent(entry: str) -> bool:

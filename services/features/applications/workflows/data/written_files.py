@@ -136,7 +136,7 @@ def _needs_volume(path: model.WrittenPath) -> bool:
 
 def list_entries(found: Sequence[TaskFiles]) -> list[str]:
     """Return as many entries for these files as ``PERSISTENT_PATHS`` can still take."""
-    used = {entry for each in found if each.service for entry in list_persistent_paths(each.service.spec)}
+    used = {*list_persistent_paths(each.service.spec) for each in found if each.service}
     entries = dict.fromkeys(
         entry for x in found for path in x.files.paths if _needs_volume(path) and (entry := x.find_entry(path))
     )
@@ -159,7 +159,7 @@ async def report_files(context: Context, app: str) -> None:
     is_retained = report_retained(context, [each for each in found if not (each.is_in_use or each.is_from_job)])
     current = [each for each in found if each.is_current and each.files.missing_paths]
     if specs := [each.service.spec for each in current if each.service]:
-        paths, note = [x for each in current for x in each.files.missing_paths], context.output.print_to_stderr
+        paths, note = [*each.files.missing_paths for each in current], context.output.print_to_stderr
         note(f"warning: {app} wrote {format_paths(paths)} outside a volume; a new task starts without those files")
         if not is_retained:
             note(f"  hint: to keep them, {model.suggest_volume(min(specs, key=is_unscheduled_job), paths)}")

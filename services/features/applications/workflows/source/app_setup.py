@@ -282,9 +282,9 @@ async def _apply(
     context: Context, app: LoadedApp, stack: StackState, options: DeployOptions, items: Sequence[SetupItem], port: int
 ) -> None:
     generated = {name: _generate_secret(form) for each in items for name, form in each.secrets.items()}
-    values: dict[str, str | None] = {name: value for each in items for name, value in each.values.items()}
+    values: dict[str, str | None] = {**each.values for each in items}
     check_variables(values)
-    values |= {key: text for each in items for key, text in each.entries.items()}
+    values |= {**each.entries for each in items}
     file, end = await with_expiry(context, await confine_native_processes(context, app.file, stack.specs), options.ttl)
     await _check_permissions(context, file, stack)
     wanted, provider, databases = [each.database for each in items if each.database], load_setup_provider(), None

@@ -167,7 +167,7 @@ async def apply_app_manifest(
             f"{RELEASE} there, and run `swarmctl env unset {file.name} {RELEASE_COMMAND}`"
         )
     # A manifest's default would take precedence over an attachment, and a required variable would seem to be missing.
-    attached = {name for each in existing for found in list_attachments(each.spec) for name in found.variables}
+    attached = {*found.variables for each in existing for found in list_attachments(each.spec)}
     attached |= StackState(file.name, {}, stored).list_attached_variables(file)
     manifest = manifest._replace(variables=tuple(each for each in manifest.variables if each.name not in attached))
     deployed = [each.spec for each in existing if is_app_process(each.spec)]

@@ -53,7 +53,7 @@ def add_declared_variables(
     missing: dict[str, str] = {}
     is_first = is_first or not deployed
     # These appear in the list of what the application needs.
-    listed = {*(each.name for each in manifest.needs), *(name for x in manifest.databases for name in x.variables)}
+    listed = {*(each.name for each in manifest.needs), *(*x.variables for x in manifest.databases)}
     for name, default, is_generated, is_required in manifest.variables:
         is_new = is_first and name not in already_set
         if is_generated and (secret := find_generated_secret(deployed, name)):

@@ -261,7 +261,7 @@ def _name_conflict_error(name: str, reason: str) -> FailedPrecondition:
 
 
 def _format_deploy_summary(file: StackFile, source: str, programs: Programs) -> list[str]:
-    summaries = [summary for each in programs.values() for summary in each.summaries]
+    summaries = [*each.summaries for each in programs.values()]
     lines = [f"warning: {warning}" for each in programs.values() for warning in each.advice]
     native = sum(each.folder is not None for each in file.builds.values())
     others = len(file.services) - native
@@ -290,7 +290,7 @@ async def deploy_app(
         plan = await deployment.run(file, settings)
         if offer.keeps_new_files and deployment.options.wait:
             plan = await _keep_new_files(deployment, file, settings, absent) or plan
-        offer.withdraw_paths([path for x in plan.steps if x.spec for path in list_persistent_paths(x.spec)])
+        offer.withdraw_paths([*list_persistent_paths(x.spec) for x in plan.steps if x.spec])
     if deployment.options.wait and deployment.is_complete:
         offer.add_closing_notes(await list_migration_warnings(deployment.context, file.name, settings.hint_scope))
     return plan

@@ -55,7 +55,7 @@ async def fetch_app_state(
     deployed = [each for each in existing if is_app_process(each.spec)]
     others = [each for each in (*file.services, *stack.specs.values()) if not is_app_process(each)]
     engines = {found.engine for each in (*others, *processes) if (found := recognize_database(each.task))}
-    uses = [use for each in processes for use in each.task.container.secrets]
+    uses = [*each.task.container.secrets for each in processes]
     state = base._replace(
         secrets={name for use in uses for name in (use.target.name, use.secret_name.removeprefix(f"{file.name}_"))},
         databases=() if provider is None else await provider.list_databases(context, file, stack),

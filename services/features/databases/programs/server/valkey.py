@@ -140,7 +140,7 @@ def _list_hashes(task: ServerTask, wanted: TaskConfiguration) -> list[str]:
 
 
 def configure(task: ServerTask, old: TaskConfiguration, new: TaskConfiguration) -> None:
-    _run_as_admin(task, "config", "set", *(each for pair in _choose_settings(new).items() for each in pair))
+    _run_as_admin(task, "config", "set", *(*pair for pair in _choose_settings(new).items()))
     hashes = _list_hashes(task, new)
     # A session doesn't show which password it used, so a leaked one is locked out only if all sessions end.
     ends_sessions = bool({*_list_hashes(task, old)} - {*hashes, old.configuration.next_password_hash})

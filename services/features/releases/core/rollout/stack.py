@@ -383,7 +383,7 @@ class StackProgress:
 
     def list_addresses(self) -> tuple[PublishedAddress, ...]:
         found = (each.ports for each in self.services.values() if isinstance(each.state, Verified))
-        return tuple(address for ports in found if ports is not None for address in ports.list_addresses())
+        return tuple(*ports.list_addresses() for ports in found if ports is not None)
 
     def list_settings_targets(
         self, has_settings: Callable[[ServiceSpec, ReleasePlan], bool]
@@ -406,7 +406,7 @@ class StackProgress:
 
     def list_results(self, status: ReleaseStatus) -> tuple[tuple[str, int, int], ...]:
         """Return the current result of each port. A port that wasn't checked keeps its result from before the release."""
-        results = (result for each in self.services.values() if each.ports for result in each.ports.list_results())
+        results = (*each.ports.list_results() for each in self.services.values() if each.ports)
         names = self._plan.specs.keys()
         merged = {(name, port): reach for name, port, reach in (*status.responded, *results) if name in names}
         return tuple((name, port, reach) for (name, port), reach in sorted(merged.items()))

@@ -38,7 +38,7 @@ async def release_build(
         raise AlreadyExists(f"service {taken[0]!r} already exists, and doesn't run the code of {app}")
     planned = plan_services((*others, *built.values()), existing, prune=True)
     plan = await with_failed_jobs(context, DeploymentPlan(stack=app, steps=planned))
-    needs = (need for spec in built.values() for need in spec.depends_on)
+    needs = (*spec.depends_on for spec in built.values())
     awaited = {f"{app}_{RELEASE}", *(x.service for x in needs if x.condition is DependencyCondition.COMPLETED)}
     graph = {name: [need.service for need in spec.depends_on] for name, spec in built.items()}
     gates = [

@@ -72,7 +72,7 @@ def format_reports(status: ReleaseStatus) -> Iterator[str]:
         yield f"\nWARNING: {report.service} is not safe to expose"
         yield from (f"  - {danger}" for danger in report.dangers)
         hints = [f"  hint: {hint}" for hint in report.hints]
-        printed = {note for each in status.errors if each.service == report.service for note in each.notes}
+        printed = {*each.notes for each in status.errors if each.service == report.service}
         yield from ["  hint: the steps under the error above fix this too"] if hints and {*hints} <= printed else hints
 
 

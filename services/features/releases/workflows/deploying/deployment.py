@@ -263,7 +263,7 @@ class Deployment:
         changes = format_plan_changes(
             plan, has_unbuilt_images=any(each.folder is None for each in file.builds.values())
         )
-        warnings, notices = (x for each in programs.values() for x in each.warnings), app.describe(programs)
+        warnings, notices = (*each.warnings for each in programs.values()), app.describe(programs)
         if not self.options.updates_runtimes:
             notices = await select_new_notices(self.context, file.name, notices)
         for line in (*(f"warning: {each}" for each in warnings), *notices, *changes):
@@ -431,7 +431,7 @@ class Deployment:
         if not self.options.wait:
             nodes = await self.context.client.nodes.list(stale=True)
             hosts = self._reachability.public_hosts
-            addresses = tuple(address for each in running for address in list_published_addresses(each, nodes, hosts))
+            addresses = tuple(*list_published_addresses(each, nodes, hosts) for each in running)
         addresses = tuple(map(self._reachability.annotate, addresses))
         return format_deploy_result(
             stack, running, addresses, is_ready=self.options.wait, as_lines=as_lines, ailing=self.status.tolerated

@@ -105,7 +105,7 @@ async def _has_unused_data(context: Context, app: str) -> bool:
 
 
 def _without_attachments(stored: AppVariables) -> AppVariables:
-    entries = (key for each in stored.requests for key in each.entries)
+    entries = (*each.entries for each in stored.requests)
     return apply_changes(stored, VariableChanges(values=dict.fromkeys(entries)))
 
 

@@ -48,9 +48,7 @@ async def with_access(client: Client, plan: DeploymentPlan, file: StackFile) -> 
     for spec in file.provided_objects:
         if isinstance(spec, ServiceSpec) and (ports := list(_list_public_ports(spec))):
             current = await client.services.list(Filters(names=(spec.annotations.name,)))
-            changes.append(
-                (spec.annotations.name, [x for each in current for x in _list_public_ports(each.spec)], ports)
-            )
+            changes.append((spec.annotations.name, [*_list_public_ports(each.spec) for each in current], ports))
     users: dict[tuple[_Item, bool], list[str]] = {}
     for service, before, after in changes:
         for item in dict.fromkeys(after):

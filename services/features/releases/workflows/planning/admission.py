@@ -101,7 +101,7 @@ async def _distrust_persistent_volumes(
     """
     if not (unknown := {each.name for each in volumes if not each.is_known}):
         return volumes
-    mounts = (each for step in plan.steps if step.spec for each in step.spec.task.container.mounts)
+    mounts = (*step.spec.task.container.mounts for step in plan.steps if step.spec)
     names = unknown & {build_mount(plan.stack, directory).source for each in mounts for directory in ("", each.target)}
     if names:
         names &= {each.name for each in await list_local_volumes(client)}
@@ -129,7 +129,7 @@ def _list_changed_services(plan: DeploymentPlan, file: StackFile) -> tuple[Plann
 def _build_check_request(plan: DeploymentPlan, file: StackFile, expiry: PlannedConfig | None) -> CheckDeploymentRequest:
     """Return the plan's writes without their data, which is validated here. Raises InvalidArgument."""
     verbs = {(each.noun, each.name): each.verb for each in plan.payloads if each.verb not in {"leave", "remove"}}
-    certificates = {name for spec in file.services for name in get_tls_secret_names(spec)}
+    certificates = {*get_tls_secret_names(spec) for spec in file.services}
     secrets = [PlannedSecret(action="create", spec=x) for x in file.provided_objects if isinstance(x, SecretSpec)]
     configs = [] if expiry is None else [expiry]
     for payload in file.payloads:

@@ -38,10 +38,9 @@ def build_preview(plan: DeploymentPlan, lines: Iterable[str]) -> Preview:
     )
     changed = tuple(each for each in images if each.old != each.new)
     removed = {
-        name
+        *(_list_variables(step.old) - _list_variables(step.spec))
         for step in plan.steps
         if step.old is not None and step.spec is not None
-        for name in _list_variables(step.old) - _list_variables(step.spec)
     }
     return Preview(
         images=changed,
@@ -90,7 +89,7 @@ def summarize_changes(changes: Sequence[ReleaseChange] | None, stack: str, *, is
     for each in (each for each in changes if each.verb is not PlanAction.UPDATE):
         image = f" ({_format_images(each)})" if each.image else ""
         parts.append(f"{_format_verb(each)} {each.service.removeprefix(f'{stack}_')}{image}")
-    parts = list(dict.fromkeys(filter(None, (*parts, *(text for each in changes for text in each.settings)))))
+    parts = list(dict.fromkeys(filter(None, (*parts, *(*each.settings for each in changes)))))
     if not is_whole and len(parts) > _SUMMARY_PARTS_MAX:
         parts[_SUMMARY_PARTS_MAX:] = [f"{len(parts) - _SUMMARY_PARTS_MAX} more"]
     return "; ".join(parts)

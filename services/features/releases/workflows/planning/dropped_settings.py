@@ -50,9 +50,7 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
                 )
         changes = list_changed_protections(step.old, step.spec) if step.old and step.spec else []
         deployed = await fetch_deployed_spec(context, step) if any(each.new_value for each in changes) else None
-        in_file = {
-            x for port in (list_written_ports(deployed) if deployed else ()) for x in format_protections(port).items()
-        }
+        in_file = {*format_protections(port).items() for port in (list_written_ports(deployed) if deployed else ())}
         for each in changes:  # The leader rejects a removal.
             is_manual = (each.option, each.new_value) in in_file and (each.option, each.value) not in in_file
             cause = ", which may have been set outside the stack file" if is_manual else ""

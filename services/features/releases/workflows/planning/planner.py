@@ -171,7 +171,7 @@ class DeploymentPlanner:
             "current spec, which operators can change"
             for name in sorted(promoted)
         ]
-        provided = tuple(step for each in self.providers for step in each.steps)
+        provided = tuple(*each.steps for each in self.providers)
         if prune:
             retained = await list_retained_objects(self._context, file.name)
             if unused := select_unused_objects(retained, file, {step.name for step in provided}):
@@ -326,9 +326,7 @@ async def prepare_deployment(
     stack = StackState(file.name, snapshot.service_specs, snapshot.variables, is_preview=end is not None)
     file, providers = await plan_provided_services(context, file, stack)
     if end is not None:
-        end = replace(
-            end, volumes=tuple(dict.fromkeys((*end.volumes, *(x for each in providers for x in each.volumes))))
-        )
+        end = replace(end, volumes=tuple(dict.fromkeys((*end.volumes, *(*each.volumes for each in providers)))))
     return file, end, DeploymentPlanner(context, options, nodes, snapshot, end, providers)
 
 

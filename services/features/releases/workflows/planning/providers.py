@@ -50,7 +50,7 @@ class StackState(NamedTuple):
     def list_attached_variables(self, file: StackFile) -> set[str]:
         """Return the names of the variables that the file's attachments and the stored requests will set."""
         providers = _load_providers(self, (), {each.noun for each in file.provided})
-        return {name for each in providers for name in each.list_variables(file, self.variables.requests)}
+        return {*each.list_variables(file, self.variables.requests) for each in providers}
 
 
 class ProviderPlan(NamedTuple):

@@ -34,10 +34,10 @@ async def check_hostnames(context: Context, file: StackFile) -> None:
         return
     services, names = await context.client.services.list(), {each.annotations.name for each in file.services}
     others = [each for each in services if get_stack_name(each) != file.name and each.name not in names]
-    reject([problem for spec in specs for problem in find_hostname_conflicts(file.name, spec, others)])
+    reject([*find_hostname_conflicts(file.name, spec, others) for spec in specs])
     if not (await context.client.whoami()).stacks:
         return
-    served = {host for each in services for host in _list_hosts(each.spec)}
+    served = {*_list_hosts(each.spec) for each in services}
     for spec in specs:
         for host in (each for each in _list_hosts(spec) if each not in served):
             if await _is_served_by_hidden_stack(context, file.name, host):

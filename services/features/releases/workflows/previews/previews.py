@@ -42,8 +42,8 @@ def convert_to_preview(
     reject(
         (
             *_find_shared_name_problems(file),
-            *(each for spec in file.services for each in find_hostname_conflicts(file.name, spec, other_services)),
-            *(each for spec in file.services for each in _find_proxy_rule_conflicts(file.name, spec, other_services)),
+            *(*find_hostname_conflicts(file.name, spec, other_services) for spec in file.services),
+            *(*_find_proxy_rule_conflicts(file.name, spec, other_services) for spec in file.services),
         )
     )
     label = {stack_expiry.EXPIRY_LABEL: stack_expiry.expiry_label_value(file.name)}

@@ -225,7 +225,7 @@ def _add_log_lines(
     for line in shown:
         error.add_note(f"    {line}")
     if is_app_process(spec):
-        for hint in (each for part in parts for each in part.list_log_hints(spec, lines, scope)):
+        for hint in (*part.list_log_hints(spec, lines, scope) for part in parts):
             error.add_note(f"  hint: {hint}")
 
 
