@@ -118,8 +118,12 @@ def ensure_node_interpreter(request: RuntimeRequest, local: Interpreter, archite
         return selection.install_as_fallback(request, _summarize(error)).prefix
 
 
+def select_conda_python(wanted: str, platform: str) -> CondaSelection:
+    return CondaSelection(_RECIPE, _convert_request(wanted), platform)
+
+
 def _select_for_host(wanted: str) -> CondaSelection:
-    return CondaSelection(_RECIPE, _convert_request(wanted), get_host_platform())
+    return select_conda_python(wanted, get_host_platform())
 
 
 def _convert_request(wanted: str) -> list[str]:

@@ -26,7 +26,7 @@ from swarmbus.kit.model.typed_data.node_reports import TUNNEL
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 from swarmbus.operations.provision import remote_install, remote_repair
-from swarmbus.operations.provision.host_python import upload_python
+from swarmbus.operations.provision.host_python import MANUAL_REMEDY, upload_python
 from swarmbus.operations.provision.install_archive import TargetPlatform, build_archive, find_unsupported_reason
 from swarmbus.operations.provision.reachability import NewNode, check_reachability, suggest_manager_fixes
 from swarmbus.operations.provision.remote_host import PythonMissing, RemoteHost
@@ -291,7 +291,7 @@ def _prepare_host(
             return info
     upload_python(host, report)
     if (info := check()).needs_python:
-        raise FailedPrecondition(f"{host}: cannot use the uploaded Python: install Python 3.11 or newer on the host")
+        raise FailedPrecondition(f"{host}: cannot use the uploaded Python: {MANUAL_REMEDY}")
     return info
 
 

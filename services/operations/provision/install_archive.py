@@ -23,9 +23,12 @@ import msgspec
 
 import swarmbus
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.operations.packages.uv import PLATFORMS, find_uv, run_uv
-from swarmbus.operations.provision.remote_install import UNIT, describe_platform
-from swarmbus.operations.ssh.command import PYTHON_MIN
+from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.packages.build_cache import get_cache_directory
+from swarmbus.operations.packages.build_tools import ensure_uv
+from swarmbus.operations.packages.runtime_request import RuntimeRequest
+from swarmbus.operations.packages.uv import PLATFORMS, run_uv
+from swarmbus.operations.provision.remote_install import UNIT, describe_platform, parse_package_name
 
 SOURCE: Final = Path(swarmbus.__file__).parent.resolve()
 COMPRESSION: Final = 1
@@ -87,21 +90,7 @@ def find_unsupported_reason(system: TargetPlatform) -> str:
     """Return the reason that this host can't build an archive for ``system``, with a remedy, or an empty string if it
     can.
     """
-    if can_use_local_packages(system):
-        return ""
-    if system.python < PYTHON_MIN:
-        return (
-            f"the host has {system}, but swarmbus requires Python {'.'.join(map(str, PYTHON_MIN))} or newer: "
-            "install it on the host"
-        )
-    if why := find_platform_blocker(system):
-        return why
-    if not find_uv():
-        return (
-            f"the host has {system}, but the local host has {detect_local_platform()}: install uv locally, so that "
-            "matching packages can be downloaded"
-        )
-    return ""
+    return "" if can_use_local_packages(system) else find_platform_blocker(system)
 
 
 def find_platform_blocker(system: TargetPlatform) -> str:
@@ -162,6 +151,7 @@ def _collect_dependency_files(system: TargetPlatform) -> Iterator[Iterator[tuple
     if can_use_local_packages(system):
         yield (file for package in packages for file in _list_package_files(package))
         return
+    ensure_uv(RuntimeRequest(cache=get_cache_directory(), clock=SystemClock(), report=lambda _: None))
     own = packages[0]
     wanted = [each for each in own.requires or () if "extra ==" not in each]
     known = [f"{each.name}=={each.version}" for each in packages[1:]]
@@ -189,6 +179,11 @@ def third_party_entries() -> dict[str, Path]:
     packages = [package for package in _walk_dependencies("swarmbus") if package.name != "swarmbus"]
     tops = ((package, name.partition("/")[0]) for package in packages for name, _ in _list_package_files(package))
     return {top: Path(str(package.locate_file(top))) for package, top in tops}
+
+
+def list_package_names() -> frozenset[str]:
+    """Return the normalized names of the packages in an archive."""
+    return frozenset(parse_package_name(each.name.replace("-", "_")) for each in _walk_dependencies("swarmbus"))
 
 
 def _add_pip_record_file(archive: tarfile.TarFile) -> None:

@@ -26,8 +26,8 @@ from typing import Any
 
 from swarmbus.kit.runtime.host.apparmor import install_profile
 from swarmbus.operations.provision.remote_python import (
-    PYTHON_SUFFIX,
-    get_python_dir,
+    find_site_packages,
+    get_upload_dir,
     keep_python,
     list_missing_files,
     set_location,
@@ -177,8 +177,7 @@ def inspect_host(request: dict[str, Any]) -> dict[str, Any]:
 def is_python_suitable() -> bool:
     """Return whether this Python is a complete, final release and, for root's node, isn't part of a user's installation."""
     base = Path(sys.base_prefix)
-    is_ours = base.name.endswith(PYTHON_SUFFIX) or base.parent.name == "swarmbus"
-    is_users = is_root() and is_ours and base.stat().st_uid != 0
+    is_users = is_root() and "/.local/share/swarmbus" in str(base) and base.stat().st_uid != 0
     return sys.version_info.releaselevel == "final" and not is_users and not list_missing_files(base)
 
 
@@ -275,7 +274,15 @@ def install(request: dict[str, Any]) -> dict[str, Any]:
     with stage_installation(final, create_virtualenv) as (staging, warning):
         os.replace(str(staging), str(final))
     link_executables(final / "bin")
+    remove_upload(final)
     return {"notes": [f"warning: {warning}"] if warning else []}
+
+
+def remove_upload(home: Path) -> None:
+    """Remove an uploaded Python, unless the installation has no copy of it. It may be running this script."""
+    upload = get_upload_dir(home)
+    if upload.resolve() not in (home / "bin" / "python3").resolve().parents:
+        shutil.rmtree(str(upload), ignore_errors=True)
 
 
 def create_virtualenv(staging: Path) -> None:
@@ -323,7 +330,7 @@ def stage_installation(final: Path, prepare: Callable[[Path], object]) -> Iterat
         os.umask(umask)
         shutil.rmtree(str(staging), ignore_errors=True)
     # Apply SELinux's labels for the final paths, because new files only inherit the label of their directory.
-    run_and_get_output("restorecon", "-R", "-i", str(final), str(get_python_dir(final)))
+    run_and_get_output("restorecon", "-R", "-i", str(final))
 
 
 def link_executables(programs: Path) -> None:
@@ -353,10 +360,6 @@ def extract_archive(staging: Path) -> None:
     unit = get_unit_file(staging)
     unit.parent.mkdir(parents=True, exist_ok=True)
     os.replace(str(packages / UNIT), str(unit))
-
-
-def find_site_packages(install_dir: Path) -> Path:
-    return next((install_dir / "lib").glob("python3*")) / "site-packages"
 
 
 def remove_package(packages: Path, name: str) -> None:

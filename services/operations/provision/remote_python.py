@@ -5,7 +5,9 @@ This module is sent with every script that runs on a host, and ``packaging/deb``
 The copy includes the shared libraries that Python links to, except for the C library. It prefers the system's libraries
 while they exist, so that the node's OpenSSL keeps receiving the distribution's security updates.
 
-Invariants: an environment uses a copy only after that copy has run. Every user can read and run a copy.
+Invariants: an environment uses a copy only after that copy has run. Every user can read and run a copy. When an
+environment moves to another Python, the former one and its packages keep their paths for as long as a process runs it,
+because that process may still import modules.
 """
 
 from __future__ import annotations
@@ -17,15 +19,21 @@ import shutil
 import struct
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+UPLOAD_SUFFIX = ".upload"
+"""Appended to the installation directory for an uploaded Python, until it is copied. See ``host_python.py``."""
 PYTHON_SUFFIX = ".python"
-"""Appended to the installation directory for the directory of an uploaded Python. See ``host_python.py``."""
+"""Appended to the installation directory for a Python that 0.5.0 uploaded, and that its installation links to."""
 COPY = "python"
-"""The directory of the copy, inside the environment."""
+"""The directory of an environment's first copy."""
+_LATER_COPY = "lib/cpython-"
+"""Precedes the version in the directory of a later copy. The sandboxes of a node that is still running show ``lib``."""
 MANIFEST = "copy.json"
-"""Lists the files of a copy, and the path and modification time of the original executable."""
+"""Lists the files of a copy, and either the path and modification time of the original or the version of an upload."""
+COPY_FAILED = "cannot copy Python into the installation"
 _DESCRIBE = "import asyncio, ctypes, json, os, ssl, sys, zlib; "
 _DESCRIBE += "print(json.dumps([os.path.realpath(each) for each in "
 _DESCRIBE += "(sys._base_executable, sys.base_prefix, os.path.dirname(os.__file__))]))"
@@ -43,8 +51,36 @@ _DT_NULL, _DT_STRTAB, _DT_STRSZ, _DT_RPATH, _DT_RUNPATH = 0, 5, 10, 15, 29
 _PAGE_BYTES_MAX = 1 << 16
 
 
+def get_upload_dir(home: Path) -> Path:
+    return home.with_name(home.name + UPLOAD_SUFFIX)
+
+
 def get_python_dir(home: Path) -> Path:
     return home.with_name(home.name + PYTHON_SUFFIX)
+
+
+def get_copy_dir(home: Path) -> Path:
+    """Return the directory of the copy that an environment uses, or would use."""
+    with suppress(OSError):  # The interpreter is missing, or isn't a link.
+        for name in re.findall(rf"^\.\./({_LATER_COPY}[\w.]+)/bin/", os.readlink(str(home / "bin" / "python3"))):
+            return home / str(name)
+    return home / COPY
+
+
+def parse_version(text: str) -> list[int]:
+    return [int(each) for each in re.findall(r"\d+", text)]
+
+
+def find_site_packages(home: Path, python: str = "bin/python3") -> Path:
+    """Return the directory of an installation's packages, which may not exist. Those of former Pythons may be nearby."""
+    found = sorted((home / "lib").glob("python3.*"), key=lambda each: parse_version(each.name)) or [home / "lib"]
+    own = home / "lib" / os.path.basename(os.path.realpath(str(home / python)))
+    return (own if own in found else found[-1]) / "site-packages"
+
+
+def uses_system_packages(home: Path) -> bool:
+    config = home / "pyvenv.cfg"
+    return not config.is_file() or bool(re.search(r"(?i)system-site-packages\s*=\s*true", config.read_text()))
 
 
 def read_manifest(copy: Path) -> dict[str, Any]:
@@ -61,13 +97,12 @@ def list_missing_files(copy: Path) -> list[Path]:
 
 def find_python_to_copy(home: Path) -> Path | None:
     """Return the interpreter of an environment that has no copy of it, or an outdated one. Runs nothing."""
-    program, config, manifest = home / "bin" / "python3", home / "pyvenv.cfg", read_manifest(home / COPY)
+    manifest = read_manifest(get_copy_dir(home))
     try:
-        # A copy wouldn't find the system's packages.
-        if not config.is_file() or re.search(r"(?i)system-site-packages\s*=\s*true", config.read_text()):
+        if uses_system_packages(home):  # A copy wouldn't find them.
             return None
         if not manifest:
-            return None if program.resolve().parents[1].name.endswith(PYTHON_SUFFIX) else program
+            return home / "bin" / "python3"
         original = Path(manifest["original"])
         # Check the owners, because another user may have recreated a deleted path.
         is_trusted = all(each.lstat().st_uid in (0, home.stat().st_uid) for each in (original, *original.parents))
@@ -78,38 +113,86 @@ def find_python_to_copy(home: Path) -> Path | None:
 
 def keep_python(home: Path) -> str:
     """Create or refresh the copy in an environment that isn't in use. Return a warning if it keeps its interpreter."""
-    program, fresh = find_python_to_copy(home), home / f"{COPY}.new"
+    program, copy = find_python_to_copy(home), get_copy_dir(home)
     if program is None:
         return ""
     try:
-        if (home / COPY).exists() and not read_manifest(home / COPY):
-            return f"cannot copy Python, because the installation's directory `{COPY}` contains other files"
-        name = _copy_python(program, fresh, home)
-        shutil.rmtree(str(home / COPY), ignore_errors=True)
-        fresh.rename(home / COPY)
+        if copy.exists() and not read_manifest(copy):
+            return f"cannot copy Python, because the installation's directory `{copy.name}` contains other files"
+        original, _, library = _describe_python(program)
+        if library.name != find_site_packages(home).parent.name:
+            raise OSError(f"{original} is now another version of Python")
+        _replace_copy(home, program, copy)
     except _ERRORS as error:
         return f"cannot copy the host's Python, so a distribution upgrade may stop the node: {error}"
-    finally:
-        shutil.rmtree(str(fresh), ignore_errors=True)
-    for link in (home / "bin" / each for each in ("python", "python3", name)):
-        link.unlink(missing_ok=True)
-        link.symlink_to(f"../{COPY}/bin/{name}")
     return ""
+
+
+def switch_python(home: Path, program: Path) -> None:
+    """Make an environment that isn't in use run a copy of another interpreter. Raises OSError."""
+    try:
+        _, prefix, library = _describe_python(program)
+        version = read_manifest(prefix).get("version") or library.name[len("python") :]
+        _replace_copy(home, program, home / f"{_LATER_COPY}{version}")
+    except _ERRORS as error:
+        raise OSError(f"{COPY_FAILED}: {error}") from None
+    (home / "lib" / library.name / "site-packages").mkdir(parents=True, exist_ok=True)
+    config = home / "pyvenv.cfg"
+    config.write_text(re.sub(r"(?m)^(version(_info)? *=).*", rf"\1 {version}", config.read_text()))
 
 
 def set_location(home: Path, location: Path) -> None:
     """Configure an environment to find its copy at ``location``, because pyvenv.cfg needs an absolute path."""
-    if read_manifest(home / COPY):
-        config = home / "pyvenv.cfg"
+    copy, config = get_copy_dir(home), home / "pyvenv.cfg"
+    if read_manifest(copy):
         others = re.sub(r"(?m)^(home|executable|command|base-[\w-]+) *=.*\n?", "", config.read_text())
-        config.write_text(f"home = {location / COPY / 'bin'}\n{others}")
+        config.write_text(f"home = {location / copy.relative_to(home) / 'bin'}\n{others}")
 
 
-def _copy_python(program: Path, copy: Path, home: Path) -> str:
-    """Copy an interpreter for the environment ``home``, check that it runs, and return its name, such as python3.11."""
+def list_python_dirs(home: Path) -> list[Path]:
+    """Return an environment's copies, and the directories of its packages for each version of Python."""
+    copies = filter(read_manifest, (home / COPY, *home.glob(f"{_LATER_COPY}*")))
+    return [*copies, *home.glob("lib/python3.*")]
+
+
+def list_unused_pythons(home: Path, alias: Path) -> list[Path]:
+    """Return the directories of an environment's former Pythons that no process runs. ``alias`` may link to ``home``."""
+    running = set()
+    for process in Path("/proc").glob("[0-9]*"):
+        command = program = ""
+        with suppress(OSError):  # The process has exited, or belongs to another user.
+            command = os.fsdecode((process / "cmdline").read_bytes())
+            program = os.readlink(str(process / "exe")).replace(" (deleted)", "")
+        # The path of a replaced installation's program has a suffix after ``home``.
+        if command.startswith((f"{home}/", f"{alias}/")) or program.startswith((f"{home}/", f"{home}.")):
+            running.add(Path(program))
+    copy = get_copy_dir(home)
+    if not read_manifest(copy) or not all(each.name.startswith("python3.") for each in running):
+        return []
+    used = {copy.name, find_site_packages(home).parent.name}
+    used.update(name for each in running for name in (each.name, each.parent.parent.name))
+    return [each for each in (*list_python_dirs(home), get_python_dir(home)) if each.name not in used]
+
+
+def _replace_copy(home: Path, program: Path, copy: Path) -> None:
+    fresh = home / f"{COPY}.new"
+    try:
+        name = _copy_python(program, fresh)
+        shutil.rmtree(str(copy), ignore_errors=True)
+        fresh.rename(copy)
+    finally:
+        shutil.rmtree(str(fresh), ignore_errors=True)
+    # A former name such as python3.11 must keep working, because scripts and running nodes use it.
+    former = (each for each in os.listdir(str(home / "bin")) if re.fullmatch(r"python3\.\d+", each))
+    for link in {home / "bin" / each for each in ("python", "python3", name, *former)}:
+        with suppress(FileNotFoundError):
+            link.unlink()
+        link.symlink_to(f"../{copy.relative_to(home)}/bin/{name}")
+
+
+def _copy_python(program: Path, copy: Path) -> str:
+    """Copy an interpreter, check that it runs, and return its name, such as python3.15."""
     original, prefix, library = _describe_python(program)
-    if not (home / "lib" / library.name).is_dir():
-        raise OSError(f"{original} is now another version of Python")
     executable = copy / "bin" / library.name
     if read_manifest(prefix):
         shutil.copytree(str(prefix), str(copy), symlinks=True, copy_function=_copy_file)
@@ -125,7 +208,8 @@ def _copy_python(program: Path, copy: Path, home: Path) -> str:
         manifest = {"original": str(original), "modified_at": original.stat().st_mtime, "files": files}
         (copy / MANIFEST).write_text(json.dumps(manifest))
     for path in (copy, *copy.rglob("*")):
-        path.chmod(0o755 if path.is_dir() or path.parent == executable.parent else 0o644)
+        if not path.is_symlink():
+            path.chmod(0o755 if path.is_dir() or path.parent == executable.parent else 0o644)
     if copy.resolve() not in _describe_python(executable)[2].parents:
         raise OSError(f"{original} cannot run in another directory")
     return library.name

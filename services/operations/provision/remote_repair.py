@@ -26,13 +26,21 @@ from swarmbus.operations.provision.remote_install import (
     is_lasting_option,
     link_executables,
     parse_package_name,
+    remove_upload,
     run_and_get_error,
     run_and_get_output,
     run_command,
     stage_installation,
     write_settings,
 )
-from swarmbus.operations.provision.remote_python import COPY, list_missing_files
+from swarmbus.operations.provision.remote_python import (
+    COPY,
+    find_site_packages,
+    get_copy_dir,
+    list_missing_files,
+    list_python_dirs,
+    switch_python,
+)
 from swarmbus.operations.upgrade.discovery import (
     SEALED_KEY_PREFIX,
     find_supervisor,
@@ -78,7 +86,7 @@ def diagnose(request: dict[str, Any]) -> dict[str, Any]:
 def find_damage(home: Path) -> str:
     """Return the first problem of an installation, or an empty string if it is complete and runs."""
     files = [home, *(home / "bin" / name for name in ("python3", "supervisor", "swarmctl"))]
-    files += list_missing_files(home / COPY)
+    files += list_missing_files(get_copy_dir(home))
     if has_systemd() and run_and_get_error("systemctl", "cat", UNIT):
         files.append(get_unit_file(home))
     for path in files:
@@ -112,7 +120,7 @@ def find_repair_blocker(home: Path, state: Path) -> str:
 def read_last_version(home: Path, state: Path) -> str:
     """Return the version that the node last ran, or else the installed one, or an empty string."""
     snapshots = sorted((state / "run" / "releases").glob("*"), key=lambda path: -path.lstat().st_mtime)
-    for directory in (*snapshots, *home.glob("lib/python3*/site-packages")):
+    for directory in (*snapshots, find_site_packages(home)):
         for file in directory.glob("swarmbus/__init__.py"):
             for version in re.findall(r'(?m)^VERSION = "(.+)"', file.read_text(errors="replace")):
                 return str(version)
@@ -125,7 +133,7 @@ def repair(request: dict[str, Any]) -> dict[str, Any]:
     home.parent.mkdir(parents=True, exist_ok=True)
     lock_installation(home)
     broken, before = sibling_path(home, "broken"), list_packages(home)
-    with stage_installation(home, create_virtualenv) as (staging, warning):
+    with stage_installation(home, create_replacement) as (staging, warning):
         if has_systemd() and find_supervisor(state) is None:
             # Otherwise, systemd's next retry would start the node before its settings are checked.
             run_command("systemctl", "stop", UNIT)
@@ -140,6 +148,7 @@ def repair(request: dict[str, Any]) -> dict[str, Any]:
             if os.path.lexists(staging / name):
                 shutil.move(str(staging / name), str(home / name))
     link_executables(home / "bin")
+    remove_upload(home)
     lost = sorted(before - list_packages(home) - {"pip", "setuptools"})
     notes = [f"moved the broken installation to {broken}, which you can delete"] if found else []
     if lost:
@@ -147,8 +156,20 @@ def repair(request: dict[str, Any]) -> dict[str, Any]:
     return {"notes": [*notes, f"warning: {warning}"] if warning else notes}
 
 
+def create_replacement(staging: Path) -> None:
+    """Create an environment that keeps the files of other Python versions, which running tasks may still import."""
+    home = install_dir()
+    create_virtualenv(staging)
+    directories = {each: staging / each.relative_to(home) for each in list_python_dirs(home)}
+    if any(each.name.startswith("python3.") and not each.exists() for each in directories.values()):
+        switch_python(staging, Path(sys.executable))
+        for source, target in directories.items():
+            if source.is_dir() and not target.exists():
+                shutil.copytree(str(source), str(target), symlinks=True)
+
+
 def list_packages(home: Path) -> set[str]:
-    return {parse_package_name(each.name) for each in home.glob("lib/python3*/site-packages/*.dist-info")}
+    return {parse_package_name(each.name) for each in find_site_packages(home).glob("*.dist-info")}
 
 
 def recover_running_node(request: dict[str, Any]) -> dict[str, Any]:

@@ -40,7 +40,7 @@ from swarmbus.operations.provision.remote_install import (
     run_and_get_output,
     run_command,
 )
-from swarmbus.operations.provision.remote_python import get_python_dir
+from swarmbus.operations.provision.remote_python import get_python_dir, get_upload_dir
 from swarmbus.operations.upgrade.discovery import discover_local_nodes
 
 MOUNT_TABLE = Path("/proc/self/mountinfo")
@@ -57,7 +57,8 @@ def uninstall(request: dict[str, Any]) -> dict[str, Any]:
     is_installed = (home / "bin" / "supervisor").exists()
     copies = [home.with_name(f"{home.name}.{suffix}") for suffix in ("broken", "in-use", "old", "replaced", "new")]
     check_can_uninstall(home, state, configured.resolve())
-    check_no_mounts(home, *copies, get_python_dir(home))
+    pythons = (get_python_dir(home), get_upload_dir(home))
+    check_no_mounts(home, *copies, *pythons)
     is_destroyed = has_node_identity(state) and leave_cluster(home, state, settings, request)
     if request["volumes"]:
         check_no_mounts(state / "worker")
@@ -88,7 +89,8 @@ def uninstall(request: dict[str, Any]) -> dict[str, Any]:
     kept, standby = remove_empty_state_dir(state), list_standby_services() if is_destroyed else ""
     result = {"was_installed": is_installed, "is_destroyed": is_destroyed, "kept": kept, "standby": standby}
     result["docker_volumes"] = list_docker_volumes() if is_installed else []
-    remove_path(get_python_dir(home))  # Remove it last, because it may be the Python that runs this script.
+    for path in pythons:  # Remove them last, because one may be the Python that runs this script.
+        remove_path(path)
     return result
 
 
@@ -112,14 +114,14 @@ def check_can_uninstall(home: Path, state: Path, configured: Path) -> None:
         sys.exit("swarmbus is installed as a Debian package: run `supervisor leave`, and then `apt purge swarmbus`")
     if has_node_identity(state) and not program.exists():
         sys.exit(f"{state} contains a node, but swarmbus is not installed in {home}: run `supervisor leave` first")
-    if state.is_relative_to(home.resolve()):
+    if is_within(state, home.resolve()):
         sys.exit(f"the state directory {state} is inside {home}, which would be deleted: move it first")
     # The unit can run a node of another installation, with a state directory that its settings don't name.
     main_pid = run_and_get_output("systemctl", "show", "--property=MainPID", "--value", UNIT) if is_root() else ""
     others = {
         node.state_dir
         for node in discover_local_nodes()
-        if Path(node.python).is_relative_to(home) or str(node.supervisor_pid) == main_pid
+        if is_within(Path(node.python), home) or str(node.supervisor_pid) == main_pid
     }
     others |= {configured} if has_node_identity(configured) else set()
     for other in sorted(others - {state}):
@@ -128,12 +130,16 @@ def check_can_uninstall(home: Path, state: Path, configured: Path) -> None:
         )
 
 
+def is_within(path: Path, directory: Path) -> bool:
+    return directory in (path, *path.parents)
+
+
 def check_no_mounts(*directories: Path) -> None:
     """Exit if deleting a directory would reach into another file system, such as a network share."""
     for line in MOUNT_TABLE.read_text(errors="replace").splitlines():
         path = Path(re.sub(r"\\([0-7]{3})", lambda code: chr(int(code[1], 8)), line.split()[4]))
         for directory in directories:
-            if path.is_relative_to(directory.parent.resolve() / directory.name):
+            if is_within(path, directory.parent.resolve() / directory.name):
                 sys.exit(f"cannot delete {directory}, because {path} is a mount point: unmount it first")
 
 
@@ -185,8 +191,8 @@ def remove_path(path: Path) -> None:
     """Remove a file or directory, if it exists. Raises OSError if anything remains."""
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)
+    elif os.path.lexists(path):
+        path.unlink()
 
 
 def remove_empty_state_dir(state: Path) -> list[str]:

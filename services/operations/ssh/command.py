@@ -57,7 +57,7 @@ def build_script_command(
     """
     bootstrap = _build_bootstrap(len(script))
     if not target:
-        return ["sh", "-c", bootstrap]
+        return ["sh", "-c", bootstrap, "sh", sys.executable]
     return _build_ssh_command(target, bootstrap, (), may_prompt=may_prompt, keepalive_s=keepalive_s)
 
 
@@ -152,26 +152,24 @@ def _build_bootstrap(length: int) -> str:
     The local Python version is preferred, because its packages can be copied. A prerelease doesn't count, and neither
     does Debian's python3-minimal, which lacks most of the standard library. The Python of an installation is used only
     if root or the login user owns it, because its owner could otherwise gain that user's privileges. A Python from 3.7
-    on is the last resort: it is enough to inspect a host and to relay a connection.
+    on is the last resort: it is enough for everything but a new installation. The command's argument, if any, is one
+    more candidate.
     """
     major, minor = PYTHON_MIN
-    names = [
-        f"python{major}.{sys.version_info.minor}",
-        "python3",
-        *(f"python{major}.{each}" for each in range(minor, 20)),
-    ]
+    minors = (sys.version_info.minor, *range(minor, 20), *range(minor - 1, 10, -1))
+    own, *others = dict.fromkeys(f"python{major}.{each}" for each in minors)
     loader = f"import sys; print(sys.argv[1], flush=True); exec(sys.stdin.buffer.read({length}))"
     return "; ".join(
         (
             "read -r file",
             'try() { p=$(command -v "$1") && "$p" -IS -c "import json, sys; v = sys.hexversion; sys.exit($2)" 2>/dev/null; }',
-            f'old="v < {major << 24 | minor << 16} or v % 256 < 240"',
-            f'find_python() {{ for n in {" ".join(dict.fromkeys(names))}; do try $n "$old" && return; done',
-            'for h in /opt/swarmbus "$HOME/.local/share/swarmbus"; do for d in "$h.python" "$h"',
-            'do { [ -O "$d" ] || [ "$(stat -Lc %u "$d" 2>/dev/null)" = 0 ]; } && try "$d/bin/python3" "$old" && return',
-            "done; done",
-            f'try python3 "v < {3 << 24 | 7 << 16}"; }}',
-            f'find_python </dev/null || {{ echo "cannot find Python {major}.{minor} or newer: install it on the host" >&2; exit {NO_PYTHON}; }}',
+            f'search() {{ for n in {own} python3 {" ".join(others)}; do try $n "$1" && return; done',
+            'for h in /opt/swarmbus "$HOME/.local/share/swarmbus"; do for d in "$h.upload" "$h" "$h.python"',
+            'do { [ -O "$d" ] || [ "$(stat -Lc %u "$d" 2>/dev/null)" = 0 ]; } && try "$d/bin/python3" "$1" && return',
+            "done; done; false; }",
+            f'old="v < {3 << 24 | 7 << 16}"',
+            f'find_python() {{ search "v < {major << 24 | minor << 16} or v % 256 < 240" || search "$old" || try "$1" "$old"; }}',
+            f'find_python "$1" </dev/null || {{ echo "cannot find Python 3.7 or newer: install it on the host" >&2; exit {NO_PYTHON}; }}',
             _FIND_SUDO,
             f'exec $s "$p" -I -c "{loader}" {MARKER.decode().strip()} "$SSH_CONNECTION"',
         )

@@ -25,14 +25,17 @@ from swarmbus.kit.runtime.text_files import read_file
 from swarmbus.operations.context import Context
 from swarmbus.operations.provision import remote_install as basics
 from swarmbus.operations.provision.add_node import RESUMABLE, wait_for_node
+from swarmbus.operations.provision.host_python import NodePython, download_python
 from swarmbus.operations.provision.install_archive import (
     SOURCE,
     build_archive,
     can_use_local_packages,
     find_unsupported_reason,
+    list_package_names,
     third_party_entries,
 )
 from swarmbus.operations.provision.remote_host import RemoteHost
+from swarmbus.operations.provision.remote_python import COPY_FAILED
 from swarmbus.operations.provision.system_packages import install_build_tools, report_sandbox
 from swarmbus.operations.ssh.addresses import SSH, NodeLogin, parse_ssh_target
 from swarmbus.operations.ssh.known_nodes import edit_known_nodes, guess_targets, list_host_names, load_known_nodes
@@ -171,7 +174,10 @@ class NodeUpgrader:
         self.unlock_key = unlock_key
         self.nodes: Sequence[Node] = ()
         self._hosts: dict[NodeId, tuple[RemoteHost, RunningNode]] = {}
-        self._release = TargetRelease(digest=remote_upgrade.compute_package_digest(SOURCE), has_package=bool(package))
+        digest = remote_upgrade.compute_package_digest(SOURCE)
+        self._release = TargetRelease(digest=digest, has_package=bool(package), packages=list_package_names())
+        self._pythons: dict[str, NodePython] = {}
+        """The newest Python for each architecture on which a node needs or has an uploaded one."""
 
     def locate_hosts(self, nodes: Sequence[Node], targets: Mapping[NodeId, str] = MappingProxyType({})) -> None:
         """Find the nodes' hosts without changing them. Raises FailedPrecondition listing every problem.
@@ -208,6 +214,27 @@ class NodeUpgrader:
             for hint in hints:
                 error.add_note(hint)
             raise error
+        installations = [running for _, running in found if running.kind == "environment" and running.may_restart]
+        for machine in {each.system.machine for each in installations if each.needs_python_upload}:
+            self._download_python(machine)
+        for machine in {each.system.machine for each in installations if each.uploaded_python}:
+            try:
+                self._download_python(machine)
+            except SwarmError as error:
+                self._report(f"warning: the nodes keep their uploaded Python: {error}")
+
+    def _download_python(self, machine: str) -> NodePython:
+        if machine not in self._pythons:
+            self._pythons[machine] = download_python(machine, self._report)
+        return self._pythons[machine]
+
+    def _choose_upload(self, running: RunningNode) -> NodePython | None:
+        """Return the Python to upload, if an installation has no suitable one or an outdated upload."""
+        if running.needs_python_upload:
+            return self._download_python(running.system.machine)
+        newest = self._pythons.get(running.system.machine)
+        is_outdated = newest and () < running.uploaded_python < newest.version and not running.has_old_python
+        return newest if is_outdated and running.kind == "environment" else None
 
     def _remember_logins(self) -> None:
         if remote := {node_id: found for node_id, found in self._hosts.items() if found[0].target}:
@@ -233,6 +260,8 @@ class NodeUpgrader:
         managed separately and aren't compared.
         """
         can_install = running.kind == "environment" and running.may_restart
+        if can_install and (running.has_old_python or self._choose_upload(running)):
+            return False
         if running.needs_python_copy and can_install and not find_unsupported_reason(running.system):
             return False
         code = {name for name in self._dependency_digests if not name.endswith(".dist-info")}
@@ -247,9 +276,14 @@ class NodeUpgrader:
         action = (
             "restart it"
             if self._is_release_installed(running)
-            else f"install the version in {running.home}, restart the node"
+            else f"install the version in {running.home}{self._describe_python(running)}, restart the node"
         )
         return f"{format_node_name(node)} on {host}: {action}"
+
+    def _describe_python(self, running: RunningNode) -> str:
+        if upload := self._choose_upload(running):
+            return f" with an uploaded {upload}"
+        return " with the host's Python {}.{}".format(*running.host_python) if running.has_old_python else ""
 
     def upgrade_node(self, node: Node, unlock_key: str) -> None:
         """Upgrade a node and wait until it is ready. Raises FailedPrecondition if the upgrade was rolled back.
@@ -264,25 +298,39 @@ class NodeUpgrader:
             raise FailedPrecondition(
                 f"{format_node_name(node)} has stopped on {host}: start it, and run this command again"
             )
-        running, archive = found[node.id], b""
+        running = found[node.id]
         if self.needs_recovery(node):
             # Clear the node's recorded release, because the node is broken and the release that it was last started
             # with doesn't work.
             running = structs.replace(running, runs="")
-        if not self._is_release_installed(running):
-            self._report(f"{format_node_name(node)}: installing swarmbus in {running.home}, and restarting")
-            archive = (
-                _read_package(self._package) if running.kind == "deb" else build_archive(running.held, running.system)
-            )
-        else:
-            self._report(f"{format_node_name(node)}: restarting")
-        request = {"node": structs.asdict(running), "brings": bool(archive), "release": self._release.digest}
-        result = host.run_step("upgrade", dict[str, str], archive, **request, unlock_key=unlock_key)
+        try:
+            result = self._run_upgrade(node, host, running, unlock_key)
+        except FailedPrecondition as error:
+            if COPY_FAILED not in str(error) or self._choose_upload(running):
+                raise
+            self._report(f"warning: {error}")
+            result = self._run_upgrade(node, host, structs.replace(running, host_python=()), unlock_key)
         if result["warning"]:
             self._report(f"warning: {format_node_name(node)}: {result['warning']}")
         report_sandbox(result["profile"], result["problem"], self._report)
         if running.owner[0] == 0:  # A rootless node runs no builds.
             install_build_tools(host, self._report)
+
+    def _run_upgrade(self, node: Node, host: RemoteHost, running: RunningNode, unlock_key: str) -> dict[str, str]:
+        python = archive = b""
+        if self._is_release_installed(running):
+            self._report(f"{format_node_name(node)}: restarting")
+        else:
+            place = running.home + self._describe_python(running)
+            self._report(f"{format_node_name(node)}: installing swarmbus in {place}, and restarting")
+            if upload := self._choose_upload(running):
+                python = upload.build_archive()
+            held = frozenset[str]() if running.has_old_python else running.held
+            is_package = running.kind == "deb"
+            archive = _read_package(self._package) if is_package else build_archive(held, running.target_system)
+        request = {"node": structs.asdict(running), "brings": bool(archive), "release": self._release.digest}
+        request |= {"replaces_python": bool(python) or running.has_old_python, "python_bytes": len(python)}
+        return host.run_step("upgrade", dict[str, str], python + archive, **request, unlock_key=unlock_key)
 
     @cached_property
     def _dependency_digests(self) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
+from typing import Final
 
 from msgspec import Struct
 
@@ -12,7 +13,12 @@ from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.previous_release.wire_names import VERSION_CAPABILITIES
 from swarmbus.kit.model.states import Reachability, Role
 from swarmbus.kit.model.status.node_status_messages import format_node_name, format_node_state
-from swarmbus.operations.provision.install_archive import TargetPlatform, find_unsupported_reason
+from swarmbus.operations.provision.install_archive import TargetPlatform, find_platform_blocker, find_unsupported_reason
+from swarmbus.operations.ssh.command import PYTHON_MIN
+
+_PYTHON: Final = "Python {}.{}".format(*PYTHON_MIN)
+_FORMER_DEPENDENCIES: Final = frozenset({"backports-zstd"})
+"""The compiled packages that only 0.5.0 needs."""
 
 
 class RunningNode(Struct, frozen=True, kw_only=True):
@@ -46,6 +52,30 @@ class RunningNode(Struct, frozen=True, kw_only=True):
     """Whether an interrupted upgrade has left the previous release on the host."""
     needs_python_copy: bool = False
     """Whether the installation has no copy of the host's Python, or an outdated one."""
+    uploaded_python: tuple[int, ...] = ()
+    """The full version of the installation's Python, if that was uploaded."""
+    host_python: tuple[int, ...] = ()
+    """The minor version of the best Python on the host, if an installation can use it."""
+    compiled: frozenset[str] = frozenset()
+    """The installed packages that only work with the installation's version of Python."""
+    uses_system_packages: bool = False
+
+    @property
+    def has_old_python(self) -> bool:
+        """Whether the upgrade must replace the installation's Python. A .deb contains its own."""
+        return self.kind != "deb" and (3, 0) < self.system.python < PYTHON_MIN
+
+    @property
+    def needs_python_upload(self) -> bool:
+        return self.has_old_python and self.host_python < PYTHON_MIN
+
+    @property
+    def target_system(self) -> TargetPlatform:
+        """The installation's platform after the upgrade."""
+        if not self.has_old_python:
+            return self.system
+        major, minor = max(self.host_python, PYTHON_MIN)
+        return self.system._replace(python=(major, minor))
 
 
 class TargetRelease(Struct, frozen=True, kw_only=True):
@@ -54,6 +84,8 @@ class TargetRelease(Struct, frozen=True, kw_only=True):
     digest: str
     has_package: bool
     """Whether a .deb of the release is available."""
+    packages: frozenset[str] = frozenset()
+    """The names of the packages that it installs."""
 
 
 def upgrade_sort_key(node: Node, holders: Container[NodeId] = ()) -> tuple[bool, bool, bool]:
@@ -105,6 +137,8 @@ def find_upgrade_blocker(node: RunningNode, release: TargetRelease) -> str:
             f"the node runs as the systemd unit {node.unit}, which you have no permission to restart: upgrade it "
             "on its host, or use --user root"
         )
+    if node.has_old_python and (why := _find_python_blocker(node, release)):
+        return why
     if node.release == release.digest:
         return ""
     if node.kind == "checkout":
@@ -121,5 +155,22 @@ def find_upgrade_blocker(node: RunningNode, release: TargetRelease) -> str:
         )
         return "" if release.has_package else why
     return (
-        why := find_unsupported_reason(node.system)
+        why := find_unsupported_reason(node.target_system)
     ) and f"{why}. Alternatively, install the new version on the host, and run this command again"
+
+
+def _find_python_blocker(node: RunningNode, release: TargetRelease) -> str:
+    """Return the reason that an upgrade can't move an installation to a newer Python, or an empty string."""
+    problem = "the node runs on Python {}.{}, but this version needs {}".format(*node.system.python, _PYTHON)
+    remedy = f"install this version in a new virtual environment of {_PYTHON}, and restart the node from there"
+    if node.kind != "environment" or node.uses_system_packages:
+        kind = "a checkout" if node.kind == "checkout" else "an installation that uses the system's packages"
+        return f"{problem}, and cannot replace the Python of {kind}: {remedy}"
+    if names := ", ".join(sorted(node.compiled - release.packages - _FORMER_DEPENDENCIES)):
+        return (
+            f"{problem}, and these packages in {node.home} are compiled for the old one: {names}. Uninstall them, run "
+            f"this command again, and reinstall them. Alternatively, {remedy}"
+        )
+    if node.needs_python_upload and (why := find_platform_blocker(node.system)):
+        return f"{problem}, and {why}. Alternatively, {remedy}"
+    return ""

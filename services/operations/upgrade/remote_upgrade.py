@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import io
 import json
 import os
 import re
@@ -22,9 +23,9 @@ import sys
 import tarfile
 import tempfile
 import time
+import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -43,7 +44,10 @@ from swarmbus.operations.provision.remote_install import (
     handle_stdin_request,
     has_systemd,
     install_sandbox_profile,
+    is_python_suitable,
     link_executables,
+    parse_package_name,
+    remove_package,
     run_and_get_error,
     run_and_get_output,
     run_command,
@@ -51,7 +55,18 @@ from swarmbus.operations.provision.remote_install import (
     stage_installation,
     write_missing_programs,
 )
-from swarmbus.operations.provision.remote_python import COPY, find_python_to_copy
+from swarmbus.operations.provision.remote_python import (
+    COPY,
+    find_python_to_copy,
+    find_site_packages,
+    get_copy_dir,
+    get_python_dir,
+    list_unused_pythons,
+    parse_version,
+    read_manifest,
+    switch_python,
+    uses_system_packages,
+)
 from swarmbus.operations.upgrade.discovery import (
     LocalNode,
     certificate_has_node_id,
@@ -74,6 +89,16 @@ A restart omits them, and the join token files have already been deleted.
 FILE_BYTES_MAX = 256 << 20
 """The maximum number of bytes hashed per file. No dependency of swarmbus has a larger file."""
 DETACH = "--detach"
+_EXTENSION = "*.cpython-3*.so"
+"""The modules that only one version of Python loads."""
+_PRINT_WORKING_DRIVERS = """
+from contextlib import suppress
+from importlib.metadata import entry_points
+for driver in entry_points(group="swarmbus.drivers"):
+    with suppress(Exception):
+        driver.load()
+        print("driver", driver.name)
+"""
 
 
 # -- node discovery
@@ -118,8 +143,8 @@ def find_interrupted_node() -> LocalNode | None:
 def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, Any]:
     python, state, pid = node.python, node.state_dir, node.supervisor_pid
     install_dir = Path(python).parent.parent
-    libraries = next(iter(sorted((install_dir / "lib").glob("python3*"))), install_dir)
-    package = libraries / "site-packages" / "swarmbus"
+    packages = find_site_packages(install_dir, python)
+    package = packages / "swarmbus"
     # Read with the permissions of the node's user, because that user controls these paths.
     with use_file_permissions_of(node.owner[0]):
         releases = sorted((state / "run" / "releases").glob("*"), key=lambda path: path.stat().st_mtime)
@@ -131,8 +156,11 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
             "runs": compute_package_digest(releases[-1] / "swarmbus") if releases else "",
             "has_previous": sibling_path(install_dir.resolve(), "old").is_dir(),
             "needs_python_copy": find_python_to_copy(install_dir) is not None,
+            "uploaded_python": parse_version(read_manifest(get_copy_dir(install_dir)).get("version", "")),
+            "compiled": list_compiled_packages(packages),
+            "uses_system_packages": uses_system_packages(install_dir),
         }
-    version = [*map(int, re.findall(r"\d+", libraries.name)), 0, 0]
+    version = [*parse_version(packages.parent.name), 0, 0]
     unit, may_restart = find_systemd_unit(Path("/proc", str(pid))) if pid else (UNIT, True)
     return {
         "python": python,
@@ -146,7 +174,21 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
         "kind": detect_install_type(install_dir, package),
         **digests,
         "system": describe_platform(version[:2]),
+        "host_python": sys.version_info[:2] if is_python_suitable() else [],
     }
+
+
+def list_compiled_packages(packages: Path) -> list[str]:
+    """Return the packages that only work with one version of Python, and any such modules that are in no package."""
+    owners = {
+        line.partition(",")[0]: parse_package_name(record.parent.name)
+        for record in packages.glob("*.dist-info/RECORD")
+        if record.is_file()
+        for line in record.read_text(errors="replace").splitlines()
+    }
+    # mypyc gives a helper module a new name in each version of a package, so upgrades have left unused ones behind.
+    files = (str(each.relative_to(packages)) for each in packages.rglob(_EXTENSION) if "__mypyc." not in each.name)
+    return sorted({owners.get(each, each) for each in files})
 
 
 def find_systemd_unit(process: Path) -> tuple[str, bool]:
@@ -288,6 +330,8 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
         sys.exit(why)
     if old.exists():
         modify_installation(lambda: discard(old))
+    if node["kind"] == "environment":
+        modify_installation(lambda: remove_unused_pythons(install_dir, Path(node["python"]).parent.parent))
     warning = ""
     with use_file_permissions_of(node["owner"][0]):
         if request["brings"] and node["kind"] == "environment" and find_python_to_copy(install_dir):
@@ -318,8 +362,8 @@ def has_previous_release(node: dict[str, Any], old: Path) -> bool:
     If the node runs another release, that upgrade restarted it successfully, and ``old`` is obsolete.
     """
     with use_file_permissions_of(node["owner"][0]):
-        package = next(old.glob("lib/python3*/site-packages/swarmbus"), None)
-        return package is not None and node["runs"] in ("", compute_package_digest(package))
+        package = find_site_packages(old) / "swarmbus"
+        return package.is_dir() and node["runs"] in ("", compute_package_digest(package))
 
 
 def sibling_path(install_dir: Path, name: str) -> Path:
@@ -342,6 +386,13 @@ def discard(directory: Path) -> None:
             shutil.rmtree(str(installation), ignore_errors=True)
     with suppress(OSError):  # It is missing, or isn't empty.
         trash.rmdir()
+
+
+def remove_unused_pythons(install_dir: Path, alias: Path) -> None:
+    for directory in list_unused_pythons(install_dir, alias):
+        # A replaced installation that a sandbox still uses may link to the Python that 0.5.0 uploaded.
+        if directory != get_python_dir(install_dir) or not sibling_path(install_dir, "in-use").exists():
+            shutil.rmtree(str(directory), ignore_errors=True)
 
 
 def is_mounted(part_of_path: str) -> bool:
@@ -367,12 +418,60 @@ def roll_back(install_dir: Path, old: Path) -> None:
 
 def install_release(install_dir: Path, old: Path, request: dict[str, Any]) -> None:
     """Replace the installed release and keep it as ``old``. Other packages, such as drivers, are preserved."""
-    with stage_installation(install_dir, partial(shutil.copytree, install_dir, symlinks=True)) as (staging, _):
+
+    def prepare(staging: Path) -> None:
+        shutil.copytree(str(install_dir), str(staging), symlinks=True)
+        if request.get("replaces_python"):
+            replace_python(staging, sys.stdin.buffer.read(request["python_bytes"]))
+
+    with stage_installation(install_dir, prepare) as (staging, _):
+        if request.get("replaces_python"):
+            check_drivers(install_dir, staging)
         write_missing_programs(staging, install_dir)
         os.replace(str(install_dir), str(old))
         os.replace(str(staging), str(install_dir))
     if (get_link_dir() / "swarmctl").resolve() == install_dir.resolve() / "bin" / "swarmctl":
         link_executables(install_dir / "bin")
+
+
+def replace_python(staging: Path, upload: bytes) -> None:
+    """Move an environment and its packages to an uploaded Python, or without one, to the Python of this script."""
+    before = find_site_packages(staging)
+    with tempfile.TemporaryDirectory(dir=str(staging)) as scratch:
+        if upload:
+            with tarfile.open(fileobj=io.BytesIO(upload)) as archive:
+                archive.extraction_filter = getattr(tarfile, "data_filter", None)
+                archive.extractall(scratch)  # noqa: S202 - it comes from the cluster's administrator
+        switch_python(staging, Path(scratch, "bin", "python3") if upload else Path(sys.executable))
+    packages = find_site_packages(staging)
+    if packages == before:
+        return
+    # The client has checked that the release replaces each compiled package, except for one that only 0.5.0 needs.
+    shutil.rmtree(str(packages))
+    ignored = shutil.ignore_patterns("__pycache__", _EXTENSION, "backports_zstd-*")
+    shutil.copytree(str(before), str(packages), symlinks=True, ignore=ignored)
+    shutil.rmtree(str(packages / "backports" / "zstd"), ignore_errors=True)
+    # An old pip doesn't run on a new Python.
+    for wheel in (
+        get_copy_dir(staging).glob("lib*/*/ensurepip/_bundled/pip-*.whl") if (packages / "pip").exists() else ()
+    ):
+        for name in ("pip", "pip-0.dist-info"):
+            remove_package(packages, name)
+        with zipfile.ZipFile(str(wheel)) as pip:
+            pip.extractall(str(packages))  # noqa: S202 - it is part of Python
+
+
+def check_drivers(install_dir: Path, staging: Path) -> None:
+    """Exit if a driver that loads in an installation doesn't load in its replacement."""
+    before, after = (
+        run_command(str(each / "bin" / "python3"), "-I", "-c", _PRINT_WORKING_DRIVERS).stdout
+        for each in (install_dir, staging)
+    )
+    for driver in sorted(set(re.findall(r"(?m)^driver .+", before)) - set(after.splitlines())):
+        sys.exit(
+            f"the {driver} does not load with the new version and its Python, so the node was not changed: update or "
+            f"remove the driver's package in {install_dir}, and run this command again"
+        )
 
 
 def install_package(install_dir: Path, old: Path, request: dict[str, Any]) -> None:

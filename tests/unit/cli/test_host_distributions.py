@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.operations.provision import remote_packages
-from swarmbus.operations.provision.host_python import build_python_archive, parse_host_system, suggest_python_package
+from swarmbus.operations.provision.host_python import NodePython, parse_host_platform
 from swarmbus.operations.provision.install_archive import find_platform_blocker, reset_ownership
 from swarmbus.operations.provision.remote_packages import (
     find_package_manager,
@@ -172,21 +172,18 @@ def test_unavailable_package_does_not_block_other_packages(host: Host) -> None:
 
 
 @pytest.mark.parametrize(
-    ("described", "blocker", "package"),
+    ("described", "blocker"),
     [
-        ("aarch64|glibc 2.34|rocky rhel centos fedora|9.6", "", "dnf install -y python3.12"),
-        ("x86_64|glibc 2.35|ubuntu debian|22.04", "", ""),
-        ("x86_64|glibc 2.41|debian |13", "", "apt-get update && apt-get install -y python3"),
-        ("x86_64|glibc 2.26|amzn centos rhel fedora|2", "requires glibc 2.28", ""),
-        ("x86_64||alpine |3.22.0", "no packages are available", ""),
-        ("armv7l|glibc 2.31|raspbian debian|11", "no packages are available", ""),
+        ("aarch64|glibc 2.34", ""),
+        ("x86_64|glibc 2.26", "requires glibc 2.28"),
+        ("x86_64|", "no packages are available"),
+        ("armv7l|glibc 2.31", "no packages are available"),
     ],
 )
-def test_python_upload_depends_on_architecture_and_libc(described: str, blocker: str, package: str) -> None:
-    system = parse_host_system(described)
-    found = find_platform_blocker(system.platform)
+def test_python_upload_depends_on_architecture_and_libc(described: str, blocker: str) -> None:
+    found = find_platform_blocker(parse_host_platform(described))
     assert blocker in found
-    assert (bool(found), suggest_python_package(system)) == (bool(blocker), package)
+    assert bool(found) == bool(blocker)
 
 
 def test_uploaded_files_belong_to_root_and_are_readable(tmp_path: Path) -> None:
@@ -196,6 +193,7 @@ def test_uploaded_files_belong_to_root_and_are_readable(tmp_path: Path) -> None:
     for name in ("bin/python3.12", "bin/pip", "lib/python3.12/os.py", "lib/python3.12/test/test_os.py"):
         (tmp_path / name).parent.mkdir(0o700, parents=True, exist_ok=True)
         (tmp_path / name).touch(0o700 if name.startswith("bin") else 0o600)
-    with tarfile.open(fileobj=io.BytesIO(build_python_archive(tmp_path, "python3.12"))) as archive:
+    with tarfile.open(fileobj=io.BytesIO(NodePython(tmp_path, (3, 12, 1)).build_archive())) as archive:
         modes = {each.name: each.mode for each in archive if not each.issym()}
+    assert modes.pop("copy.json") == 0o644
     assert modes == {"lib": 0o755, "lib/python3.12": 0o755, "lib/python3.12/os.py": 0o644, "bin/python3.12": 0o755}

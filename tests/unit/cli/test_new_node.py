@@ -120,10 +120,7 @@ def test_secrets_are_not_written_to_settings_file(flag: str) -> None:
         parse_supervisor_options([flag, "SWMKEY-1-x"])
 
 
-def test_node_setup_requires_uv_when_remote_architecture_or_python_differs(monkeypatch: pytest.MonkeyPatch) -> None:
-    other = replace(BARE, system=BARE.system._replace(python=(3, 13), machine="aarch64"))
-    monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
-    assert find_join_blocker(other, "ours") == ""
+def test_node_setup_accepts_another_architecture_without_uv(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shutil.which", lambda name: None)
     monkeypatch.setattr("sys.executable", "/nowhere/python3")
-    assert "install uv locally, so that matching packages" in find_join_blocker(other, "ours")
+    assert find_join_blocker(replace(BARE, system=BARE.system._replace(machine="aarch64")), "ours") == ""
