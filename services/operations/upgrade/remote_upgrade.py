@@ -91,6 +91,12 @@ FILE_BYTES_MAX = 256 << 20
 DETACH = "--detach"
 _EXTENSION = "*.cpython-3*.so"
 """The modules that only one version of Python loads."""
+_HIDE_FROM_OTHER_PYTHONS = """
+import os, sys
+if "python%d.%d" % sys.version_info[:2] not in __file__.split("/"):
+    sys.path[:] = [each for each in sys.path if each != os.path.dirname(__file__)]
+"""
+"""A ``sitecustomize`` module. Until its restart, a node starts the new Python with the old packages in PYTHONPATH."""
 _PRINT_WORKING_DRIVERS = """
 from contextlib import suppress
 from importlib.metadata import entry_points
@@ -451,6 +457,8 @@ def replace_python(staging: Path, upload: bytes) -> None:
     ignored = shutil.ignore_patterns("__pycache__", _EXTENSION, "backports_zstd-*")
     shutil.copytree(str(before), str(packages), symlinks=True, ignore=ignored)
     shutil.rmtree(str(packages / "backports" / "zstd"), ignore_errors=True)
+    with (before / "sitecustomize.py").open("a") as file:
+        file.write(_HIDE_FROM_OTHER_PYTHONS)
     # An old pip doesn't run on a new Python.
     for wheel in (
         get_copy_dir(staging).glob("lib*/*/ensurepip/_bundled/pip-*.whl") if (packages / "pip").exists() else ()

@@ -22,7 +22,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.support.clients.http_load import HttpLoad
 from tests.support.hosts.ports import free_port
-from tests.support.nodes.installed_nodes import InstalledSwarm, prepare_previous_release, run_release
+from tests.support.nodes.installed_nodes import PREVIOUS_PYTHON, InstalledSwarm, prepare_previous_release, run_release
 from tests.support.nodes.swarm import run_swarmctl
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
@@ -95,9 +95,11 @@ class MixedCluster:
         before = self.tasks()
         digest = compute_package_digest(ROOT / "swarmbus")
         assert self.swarm.read_running_digest(name) != digest, "the upgrade would change nothing"
+        assert self.swarm.read_running_python(name) == PREVIOUS_PYTHON.resolve().name
         done = run_swarmctl("-s", self.swarm.control_socket("n1"), "node", "upgrade", name, timeout_s=600.0)
         assert done.returncode == 0, done.stderr
         assert self.swarm.read_running_digest(name) == digest
+        assert self.swarm.read_running_python(name) == "python{}.{}".format(*sys.version_info)
         wait_until(
             lambda: self.swarm.swarmctl("node", "ls").count(" Ready ") == len(self.swarm.names),
             "every node has registered with the current leader",
@@ -135,7 +137,8 @@ class MixedCluster:
 
     def use_clients(self, source: Path, via: str) -> None:
         """Read, write, and stream through a manager with the swarmctl and the Python client from ``source``."""
-        assert run_release(source, sys.executable, "-P", "-c", CLIENT, self.swarm.control_socket(via)) == "ok\n"
+        python = sys.executable if source == ROOT else str(PREVIOUS_PYTHON)
+        assert run_release(source, python, "-P", "-c", CLIENT, self.swarm.control_socket(via)) == "ok\n"
         assert self.swarm.swarmctl("node", "ls", source=source, via=via).count(" Ready ") == len(self.swarm.names)
         logs = self.swarm.swarmctl("service", "logs", "--raw", "app_main", source=source, via=via)
         assert logs.split().count("first") == len(self.swarm.names)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 import tempfile
@@ -19,13 +18,15 @@ from tests.support.hosts.ports import free_port
 from tests.support.nodes.database_cluster import MARKS, missing
 from tests.support.nodes.database_commands import Databases
 from tests.support.nodes.installed_nodes import InstalledSwarm, prepare_previous_release
-from tests.support.nodes.swarm import command_of
+from tests.support.nodes.swarm import SWARMCTL, clean_environment, command_of
 from tests.support.oracles.file_access import list_accessible_paths
 from tests.support.paths import ROOT
+from tests.support.third_party import language_runtimes
 from tests.support.third_party.minio import CREDENTIALS, SECRETS, run_minio
 from tests.support.waiting import wait_until
 
 PROGRAMS = ("minio", "restic")
+SYSTEM_PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 ORDERS = "select string_agg(id || ':' || item, ' ' order by id) from orders"
 pytestmark = [
     pytest.mark.ci,
@@ -40,17 +41,24 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def swarm(previous: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InstalledSwarm]:
-    if reason := missing():
+def swarm(previous: Path) -> Iterator[InstalledSwarm]:
+    if reason := missing() or language_runtimes.MISSING:
         pytest.skip(reason)
     # Sandboxes mount an installation in /tmp, as confined ones do with any, so the upgrade must not delete it.
     directory = Path(tempfile.mkdtemp(prefix="sb-"))
     directory.chmod(0o755)  # As in /var/lib, only the node's own modes protect its state.
-    swarm = InstalledSwarm(directory, managers=1, workers=0, previous=previous)
-    # Tasks search the node's PATH first, which can contain the swarmctl of the checkout.
-    monkeypatch.setenv("PATH", str(swarm.install_dir / "bin"), prepend=os.pathsep)
-    with swarm:
+    with InstalledSwarm(directory, managers=1, workers=0, previous=previous) as swarm:
         yield swarm
+
+
+def upgrade_with_uploaded_python(swarm: InstalledSwarm, directory: Path) -> None:
+    """Upgrade the node on a host that has only Debian's Python, and from a computer that can't download one."""
+    environment = clean_environment() | language_runtimes.build_upload_environment(directory) | {"PATH": SYSTEM_PATH}
+    command = (*SWARMCTL, "-s", swarm.control_socket("n1"), "node", "upgrade", "n1")
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "with an uploaded Python 3.15" in done.stderr
+    assert swarm.read_running_python("n1") == "python3.15"
 
 
 def check_release(swarm: InstalledSwarm, source: Path) -> None:
@@ -101,7 +109,7 @@ def test_database_of_previous_release_is_served_and_restored_after_upgrade(
     with run_minio(tmp_path, f"127.0.0.1:{free_port()}") as bucket:
         before_deletion = create_shop(swarm, previous, bucket, tmp_path)
 
-        swarm.swarmctl("node", "upgrade", "n1")
+        upgrade_with_uploaded_python(swarm, tmp_path)
         assert list_accessible_paths(swarm.install_dir / "bin"), "a parent directory hides the state"
         assert list_accessible_paths(state) == []
         assert db.query("shop", "insert into orders values (4, 'oil')", ORDERS) == "2:jam 3:rye 4:oil"

@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import tempfile
 from collections.abc import Iterable
 from importlib.util import cache_from_source
 from pathlib import Path
@@ -21,6 +22,7 @@ import pytest
 
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.operations.provision.add_node import build_archive
+from swarmbus.operations.upgrade.discovery import find_supervisor
 from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.crashes import check_log
 from tests.support.hosts.ports import free_remote_api
@@ -56,6 +58,9 @@ RELEASED_COMMITS = re.findall(r"^\| [\d.]+ \| `([0-9a-f]+)` \|", VERSIONS.read_t
 PREVIOUS_COMMIT = RELEASED_COMMITS[-1]
 """The latest release: the last row in the table of versions."""
 _COMPILED_RELEASE = Path(sys.prefix, "previous-release", PREVIOUS_COMMIT)
+PREVIOUS_PYTHON = Path(sys.prefix, "previous-release", f"{PREVIOUS_COMMIT}-environment", "bin", "python3")
+"""Debian's Python with the latest release's locked packages. ``make test-deps`` runs this module to create it."""
+_ENVIRONMENT_READY = PREVIOUS_PYTHON.parents[1] / ".ready"
 OLDER = "\n# an older release\n"
 BROKEN = b"raise RuntimeError('this release is broken')\n"
 
@@ -68,7 +73,7 @@ def install(install_dirs: Iterable[Path], previous: Path | None) -> None:
     environment = {**clean_environment(), "PYTHONPATH": str(previous or ROOT)}
 
     def run(script: str, *arguments: Path, archive: bytes = b"") -> bytes:
-        command = [sys.executable, "-P", "-c", script, *arguments]
+        command = [PREVIOUS_PYTHON if previous else sys.executable, "-P", "-c", script, *arguments]
         done = subprocess.run(command, input=archive, env=environment, capture_output=True, check=False)
         assert done.returncode == 0, done.stderr.decode()
         return done.stdout
@@ -99,8 +104,25 @@ def export_previous_release(
     return archive.stderr.decode().strip() if archive.returncode else ""
 
 
+def create_previous_environment() -> None:
+    if _ENVIRONMENT_READY.exists():
+        return
+    with tempfile.TemporaryDirectory() as source:
+        if error := export_previous_release(Path(source), PREVIOUS_COMMIT, paths=()):
+            sys.exit(error)
+        subprocess.run(
+            ("/usr/bin/python3", "-m", "venv", "--clear", "--without-pip", PREVIOUS_PYTHON.parents[1]), check=True
+        )
+        pip = (sys.executable, "-m", "pip", "--python", PREVIOUS_PYTHON, "install", "--quiet", "--no-deps")
+        for arguments in (("--use-pep517", "--requirement", f"{source}/requirements-node.lock"), (source,)):
+            subprocess.run((*pip, *arguments), check=True)
+    _ENVIRONMENT_READY.touch()
+
+
 def prepare_previous_release(directory: Path) -> Path:
     """Export the latest release, ready to be installed. Skips the test if the Git history lacks it."""
+    if not _ENVIRONMENT_READY.exists():
+        pytest.skip("UPGRADES ARE UNTESTED: run `make test-deps` for the packages of the previous release")
     _COMPILED_RELEASE.parent.mkdir(exist_ok=True)
     with _COMPILED_RELEASE.with_suffix(".lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -110,6 +132,7 @@ def prepare_previous_release(directory: Path) -> Path:
             staging.mkdir()
             _compile_previous_release(staging)
             staging.rename(_COMPILED_RELEASE)
+        subprocess.run((PREVIOUS_PYTHON, "-m", "compileall", "-q", _COMPILED_RELEASE / "services"), check=True)
     subprocess.run(("cp", "-a", *_COMPILED_RELEASE.iterdir(), directory), check=True)
     mark_as_older(directory / "swarmbus")  # Right after a release, the checkout has the same code.
     return directory
@@ -206,6 +229,10 @@ class InstalledSwarm:
         newest = max((self.state_dir(name) / "run" / "releases").iterdir(), key=lambda path: path.stat().st_mtime)
         return compute_package_digest(newest / "swarmbus")
 
+    def read_running_python(self, name: str) -> str:
+        """Return the name of the interpreter that a node's supervisor runs, such as python3.15."""
+        return (find_supervisor(self.state_dir(name)) / "exe").readlink().name.removesuffix(" (deleted)")
+
     def control_socket(self, name: str) -> str:
         return str(self.state_dir(name) / "control.sock")
 
@@ -213,7 +240,7 @@ class InstalledSwarm:
         """Run the swarmctl from ``source`` against a node. Returns its output, or its errors if ``code`` isn't 0."""
         arguments = ("-s", self.control_socket(via), *arguments)
         if source != ROOT:
-            return run_release(source, *SWARMCTL, *arguments, code=code)
+            return run_release(source, str(PREVIOUS_PYTHON), *SWARMCTL[1:], *arguments, code=code)
         done = run_swarmctl(*arguments, timeout_s=600.0)
         assert done.returncode == code, f"{arguments}: {done.stderr}"
         return done.stderr if code else done.stdout
@@ -221,8 +248,14 @@ class InstalledSwarm:
     def _up(self, name: str, remote_api: str, *options: str, token: str = "") -> None:
         where = ("--state-dir", self.state_dir(name), "--listen-remote-api", remote_api, "--hostname", name)
         secret = {"SWARMBUS_JOIN_TOKEN": token} if token else {}
-        environment = {"PATH": os.environ["PATH"], "HOME": str(self._directory), **secret}
+        # Tasks search the node's PATH first, which can contain the swarmctl of the checkout.
+        path = f"{self._install_dirs[name]}/bin:{os.environ['PATH']}"
+        environment = {"PATH": path, "HOME": str(self._directory), **secret}
         subprocess.run(
             [self._install_dirs[name] / "bin" / "supervisor", "up", "--detach", *where, *options],
             env=environment, check=True, capture_output=True, text=True,
         )  # fmt: skip
+
+
+if __name__ == "__main__":
+    create_previous_environment()
