@@ -18,7 +18,7 @@ from swarmbus.operations.packages import solver_process
 from swarmbus.operations.packages.build_cache import get_cache_directory
 from swarmbus.operations.packages.downloads import CHANNEL, CONDA_HINT, find_fallback_certificates, get_channel_url
 from swarmbus.operations.packages.locks import LockedPackage, LockedRuntime
-from swarmbus.operations.provision.install_archive import GLIBC_MIN
+from swarmbus.operations.packages.uv import GLIBC_MIN
 
 SUBDIRECTORIES: Final = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
 """The channel's subdirectory for each architecture of a Linux node."""

@@ -33,6 +33,8 @@ PLATFORMS: Final = {
 
 Nodes need a libc at least as new as that of Debian 10 or Red Hat 8, or Ubuntu 24.04 on riscv64.
 """
+GLIBC_MIN: Final = (2, 28)
+"""The version that the downloaded packages need."""
 DOWNLOADED_UV: Final = ContextVar("DOWNLOADED_UV", default="")
 """The path of the uv that the current build has downloaded, because none is installed."""
 

@@ -27,7 +27,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.packages.build_cache import get_cache_directory
 from swarmbus.operations.packages.build_tools import ensure_uv
 from swarmbus.operations.packages.runtime_request import RuntimeRequest
-from swarmbus.operations.packages.uv import PLATFORMS, run_uv
+from swarmbus.operations.packages.uv import GLIBC_MIN, PLATFORMS, run_uv
 from swarmbus.operations.provision.remote_install import UNIT, describe_platform, parse_package_name
 
 SOURCE: Final = Path(swarmbus.__file__).parent.resolve()
@@ -38,8 +38,6 @@ It is low because, on a local network, stronger compression costs more time than
 """
 _UV_ARTIFACTS: Final = (".", "bin/")
 """The path prefixes of files that uv writes in addition to the packages: its lock file and scripts that aren't needed."""
-GLIBC_MIN: Final = (2, 28)
-"""The version that the downloaded packages need. See ``PLATFORMS``."""
 _LEGACY_GLIBC_TAGS: Final = {"manylinux1": (2, 5), "manylinux2010": (2, 12), "manylinux2014": (2, 17)}
 
 

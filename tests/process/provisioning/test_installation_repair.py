@@ -13,7 +13,7 @@ from tests.support.hosts.ports import free_remote_api
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
 
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(900), pytest.mark.skipif(MISSING != "", reason=MISSING)]
-PYTHON = Path(sys.executable).resolve()
+PYTHON = Path("/run/python/bin", Path(sys.executable).resolve().name)
 USE_SYSTEM_PYTHON = f"""
 cd /opt/swarmbus
 for name in bin/python*; do ln -sf {PYTHON} $name; done
@@ -24,7 +24,7 @@ mv python /opt/swarmbus.replaced
 """Leaves an installation as version 0.4.0 created it."""
 REMOVE_PYTHON = f"""
 for path in /usr/bin/python3* {PYTHON}; do mount --bind /dev/null $path; done
-for path in /usr/lib/python3.* {sys.base_prefix}/lib/python3.*; do mount -t tmpfs none $path; done
+for path in /usr/lib/python3.* /run/python/lib/python3.*; do mount -t tmpfs none $path; done
 """
 FIREWALLD = "table inet firewalld { chain filter_FORWARD { type filter hook forward priority 10; reject; }; }"
 

@@ -219,7 +219,7 @@ def test_newer_python_is_found_when_python3_is_too_old(host: Host) -> None:
     for name in ("sh", "id", "sudo"):
         host.machine.path(f"/run/home/bin/{name}").symlink_to(str(shutil.which(name, path="/usr/bin")))
     host.restrict_key(r'command="PATH=/run/home/bin; eval \"$SSH_ORIGINAL_COMMAND\""')
-    with pytest.raises(FailedPrecondition, match=r"cannot find Python 3\.11 or newer"):
+    with pytest.raises(FailedPrecondition, match=r"cannot find Python 3\.7 or newer"):
         host.inspect()
     host.machine.path(f"/run/home/bin/python3.{sys.version_info.minor + 1}").symlink_to("/usr/bin/python3")
     host.assert_usable()

@@ -30,7 +30,7 @@ $code" "$@"
 """
 """Runs ``python3 FLAGS -c CODE`` with another version number."""
 PYTHON_39 = OTHER_VERSION.format(python=sys.executable, hexversion=0x030915F0, version=(3, 9, 21, "final", 0))
-PYTHON_RC = OTHER_VERSION.format(python=sys.executable, hexversion=0x030B00C1, version=(3, 11, 0, "candidate", 1))
+PYTHON_RC = OTHER_VERSION.format(python=sys.executable, hexversion=0x030F00C1, version=(3, 15, 0, "candidate", 1))
 
 
 def create_host(tmp_path: Path, user: str, python: str) -> SshMachine:
@@ -51,18 +51,21 @@ def copy_programs(host: SshMachine) -> None:
 
 @pytest.mark.skipif(language_runtimes.MISSING != "", reason=language_runtimes.MISSING)
 def test_sudo_user_installs_upgrades_and_uninstalls_node_on_host_without_python(tmp_path: Path) -> None:
-    mirrored = language_runtimes.build_offline_environment(tmp_path)
-    mirrored["SWARMBUS_PACKAGE_CACHE"] = str(language_runtimes.HOST_CACHE)
+    mirrored = language_runtimes.build_upload_environment(tmp_path)
     with create_host(tmp_path, "ana", FAILING) as host:
         copy_programs(host)
         options = ("--hostname", "m1", "--listen-remote-api", free_remote_api())
         output = host.swarmctl("init", "m1", "--", *options, variables=mirrored)
-        assert "from conda-forge" in output
-        assert "in /opt/swarmbus.python" in output
+        assert "uploaded Python 3.15." in output
+        assert host.run("ls /opt") == "swarmbus\n"
         assert "uploading" not in host.swarmctl("init", "m1")
         assert host.run("find /opt -mindepth 1 ! -type l '(' ! -user root -o -perm /022 ')'") == ""
-        host.run("sudo sed -i '$a # an older release' /opt/swarmbus/lib/python3*/site-packages/swarmbus/public.py")
-        assert "installing swarmbus in /opt/swarmbus" in host.swarmctl("node", "upgrade")
+        assert "already runs this version" in host.swarmctl("node", "upgrade", "--dry-run", variables=mirrored)
+        host.run("""sudo sed -i 's/"version": "[^"]*"/"version": "3.15.0"/' /opt/swarmbus/python/copy.json""")
+        assert "with an uploaded Python 3.15." in host.swarmctl("node", "upgrade", variables=mirrored)
+        assert "already runs this version" in host.swarmctl("node", "upgrade", "--dry-run", variables=mirrored)
+        assert "/opt/swarmbus/lib/cpython-3.15." in host.run("sudo sh -c 'readlink /proc/[0-9]*/exe; true'")
+        assert "broken" not in host.swarmctl("init", "m1")
         assert "Ready" in host.swarmctl("node", "ls")
         host.swarmctl("uninstall", "--destroy-cluster", "m1")
         assert host.run("ls /opt") == ""
@@ -76,7 +79,7 @@ def test_init_uploads_python_without_tar_for_user_without_root_when_python_is_pr
         as_root = (host.bin / "ssh", "root@m1", "mount --bind /dev/null $(command -v tar)")
         subprocess.run(as_root, check=True)
         output = host.swarmctl("init", "m1", "--", "--listen-remote-api", free_remote_api(), variables=uv)
-        assert "in /run/home/.local/share/swarmbus.python" in output
+        assert "uploaded Python 3.15." in output
         assert "warning: cannot install tar: only root can install packages" in output
         assert "apt-get install -y --no-remove tar` as root" in output
         assert "Ready" in host.swarmctl("node", "ls")
@@ -90,10 +93,9 @@ def test_init_changes_nothing_when_host_with_old_python_is_unsuitable_or_downloa
         copy_programs(host)
         taken = ("--listen-remote-api", f"127.0.0.1:{host.port}")
         assert "ports already in use" in host.swarmctl("init", "m1", "--", *taken, fails=True, variables=offline)
-        host.run("""echo 'ID="amzn"\nVERSION_ID="2023"' > ~/os; sudo mount --bind ~/os /etc/os-release""")
         output = host.swarmctl(
             "init", "m1", "--", "--listen-remote-api", free_remote_api(), fails=True, variables=offline
         )
         assert "cannot download Python" in output
-        assert "`dnf install -y python3.12` as root" in output
+        assert "alternatively, install Python 3.15 on the host" in output
         assert host.run("ls /opt") == ""

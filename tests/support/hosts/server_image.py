@@ -12,7 +12,6 @@ from __future__ import annotations
 import hashlib
 import os
 import platform
-import re
 import shutil
 import subprocess
 import sys
@@ -126,9 +125,9 @@ def build_kernel(source: str, work: Path, result: Path) -> None:
 
 def fill_uv_cache() -> None:
     """Download the packages in the same way as `swarmctl init`."""
-    minor = re.findall(r'"python3\.(\d+)"', _run("debugfs", "-R", "stat /usr/bin/python3", DISK))[0]
     script = "from swarmbus.operations.provision.install_archive import TargetPlatform, build_archive\n"
-    script += f"build_archive(system=TargetPlatform((3, {minor}), 'x86_64', 'glibc'))"
+    script += "from swarmbus.operations.provision.host_python import VERSION\n"
+    script += "build_archive(system=TargetPlatform(VERSION, 'x86_64', 'glibc'))"
     try:
         _run("env", f"UV_CACHE_DIR={UV_CACHE}", sys.executable, "-c", script)
     except OSError:

@@ -1,8 +1,8 @@
 """A bare host that is reachable over SSH: an ``sshd`` on loopback or in a network namespace. Requires root.
 
 The host has empty /opt, /etc/default, /etc/systemd/system, /run, and /var/lib directories, and its own /usr/local/bin
-for links. Its user key, host key, and configuration belong to the test, and all of its processes
-stop with it.
+for links. The tests' Python is in /run/python, because it may be installed in /opt. The host's user key, host key, and
+configuration belong to the test, and all of its processes stop with it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,11 @@ MISSING = (
     else ""
 )
 _BARE = """
-for place in /run /opt /etc/default /var/lib; do mount -t tmpfs none $place; done
+mount -t tmpfs none /run
+mkdir /run/python
+mount --bind "$1" /run/python
+shift
+for place in /opt /etc/default /var/lib; do mount -t tmpfs none $place; done
 test ! -d /etc/systemd/system || mount -t tmpfs none /etc/systemd/system
 test ! -d /sys/kernel/security || mount -t tmpfs none /sys/kernel/security
 test ! -d /etc/apparmor.d || mount -t tmpfs none /etc/apparmor.d
@@ -110,7 +114,7 @@ class SshMachine:
         for key in ("host", "user"):
             subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / key], check=True)
         self._write("known", f"[{address}]:{self.port} {(directory / 'host.pub').read_text()}")
-        path = ":".join(map(str, (*programs, Path(sys.base_prefix, "bin"), "/usr/sbin:/usr/bin:/sbin:/bin")))
+        path = ":".join(map(str, (*programs, "/run/python/bin", "/usr/sbin:/usr/bin:/sbin:/bin")))
         own = {} if user == "root" else {"XDG_RUNTIME_DIR": "/run/home"}
         variables = " ".join(f"{key}={value}" for key, value in {**own, **environment, "PATH": path}.items())
         self._write("server", _SERVER.format(address=address, port=self.port, home=directory, variables=variables))
@@ -133,6 +137,7 @@ class SshMachine:
         )
         arguments = (
             str(SSHD),
+            sys.base_prefix,
             self.directory / "user.pub",
             self.name,
             self.user,

@@ -120,6 +120,33 @@ def test_upgrade_reports_blocking_problem_with_fix_unless_release_is_already_ins
     assert find_upgrade_blocker(replace(running, release="new"), NEW) == ""
 
 
+OLD_PYTHON = replace(INSTALLED, system=INSTALLED.system._replace(python=(3, 11)), host_python=(3, 11))
+
+
+@pytest.mark.parametrize(
+    ("running", "expected"),
+    [
+        (replace(OLD_PYTHON, kind="checkout"), "cannot replace the Python of a checkout"),
+        (replace(OLD_PYTHON, kind="system", release="new"), "uses the system's packages"),
+        (replace(OLD_PYTHON, uses_system_packages=True), "uses the system's packages"),
+        (replace(OLD_PYTHON, compiled=frozenset({"numpy", "msgspec"})), "compiled for the old one: numpy. Uninstall"),
+        (replace(OLD_PYTHON, system=OLD_PYTHON.system._replace(libc="musl")), "no packages are available"),
+    ],
+)
+def test_upgrade_is_blocked_when_old_python_cannot_be_replaced(running: RunningNode, expected: str) -> None:
+    why = find_upgrade_blocker(running, replace(NEW, packages=frozenset({"msgspec"})))
+    assert why.startswith("the node runs on Python 3.11, but this version needs Python 3.15")
+    assert expected in why
+
+
+def test_old_python_is_replaced_by_that_of_host_or_else_by_upload() -> None:
+    assert find_upgrade_blocker(replace(OLD_PYTHON, compiled=frozenset({"backports-zstd"})), NEW) == ""
+    assert (OLD_PYTHON.needs_python_upload, OLD_PYTHON.target_system.python) == (True, (3, 15))
+    newer_host = replace(OLD_PYTHON, host_python=(3, 16))
+    assert (newer_host.needs_python_upload, newer_host.target_system.python) == (False, (3, 16))
+    assert not replace(OLD_PYTHON, kind="deb").needs_python_upload
+
+
 def test_systemd_node_is_skipped_without_restart_permission() -> None:
     running = replace(INSTALLED, unit="swarmbus.service", may_restart=False)
     for release in ("old", "new"):
