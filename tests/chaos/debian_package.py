@@ -64,10 +64,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
 http.server.HTTPServer(("", int(os.environ["PORT"])), Handler).serve_forever()"""
 IMPORTER_PID = "pgrep -f '^/opt/swarmbus/bin/python3 -c import http'"
 TLS = f"""\
-openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext subjectAltName=DNS:localhost -keyout key -out crt
+openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=trial -addext subjectAltName=IP:127.0.0.1 -keyout key -out crt
 openssl s_server -accept 127.0.0.1:8443 -www -key key -cert crt >/dev/null & trap "kill $!" EXIT
-until curl -ks https://localhost:8443 >/dev/null; do sleep 0.2; done
-fetch() {{ {PYTHON} -c 'import urllib.request as r; r.urlopen("https://localhost:8443")'; }}
+until curl -ks https://127.0.0.1:8443 >/dev/null; do sleep 0.2; done
+fetch() {{ {PYTHON} -c 'import urllib.request as r; r.urlopen("https://127.0.0.1:8443")'; }}
 fetch 2>&1 | grep CERTIFICATE_VERIFY_FAILED && cp crt /usr/local/share/ca-certificates/trial.crt \\
     && update-ca-certificates && fetch"""
 
@@ -160,6 +160,7 @@ def fill(root: Path, package: Path, previous: Path) -> None:
     shutil.copy(previous, root / PREVIOUS.relative_to("/"))
     shutil.copy(package, trial_dir)
     shutil.copy(__file__, trial_dir / SELF.name)
+    (root / "etc/dpkg/dpkg.cfg.d/trial").write_text("force-unsafe-io\n")
     (root / "etc/systemd/system/trial.service").write_text(UNIT)
     subprocess.run(["systemctl", f"--root={root}", "enable", "trial.service"], check=True)
     subprocess.run(
