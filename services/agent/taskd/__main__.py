@@ -1,6 +1,6 @@
 """Starts taskd, the daemon that supervises native process tasks.
 
-Run this file by path: ``python -I -S -E -X utf8 …/taskd/__main__.py --tasks-dir=… --socket=…``.
+Run this file by path: ``python -I -S -E …/taskd/__main__.py --tasks-dir=… --socket=…``.
 """
 
 import os

@@ -18,11 +18,8 @@ from swarmbus.agent.taskd.records import Json, TaskSpec
 from swarmbus.kit import portable
 
 SHELL = "/bin/sh"
-PYTHON_OPTIONS = ("-I", "-S", "-E", "-X", "utf8")
-"""The Python options that taskd runs with.
-
-UTF-8 mode ensures that commands and paths are encoded alike in any locale.
-"""
+PYTHON_OPTIONS = ("-I", "-S", "-E")
+"""The Python options that taskd runs with. They also keep the environment from disabling UTF-8 mode."""
 _PRLIMIT = ("/usr/bin/prlimit", "/bin/prlimit")
 _SETPRIV = ("/usr/bin/setpriv", "/bin/setpriv")
 LAUNCH_FAILED = 125

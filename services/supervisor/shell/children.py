@@ -260,7 +260,7 @@ def child_environment(settings: Mapping[str, str], release: Path = INSTALLED) ->
     inherited |= export_registry_settings(os.environ)
     python_path = os.pathsep.join(dict.fromkeys((str(release), str(INSTALLED))))
     variables = {f"{ENVIRONMENT_PREFIX}{name.upper()}": value for name, value in settings.items()}
-    return {**inherited, "PYTHONPATH": python_path, "PYTHONUTF8": "1", **variables}
+    return {**inherited, "PYTHONPATH": python_path, **variables}
 
 
 _INHERITED = frozenset({
