@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import atexit  # noqa: F401 - weakref.finalize imports this module lazily
 import encodings.idna  # noqa: F401 - the socket module loads this codec lazily, possibly after privileges are dropped
+import glob  # noqa: F401 - pathlib imports this module lazily
 import os
 import re
 import sys
