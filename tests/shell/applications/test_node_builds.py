@@ -34,7 +34,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.packages.build_cache import walk_files
 from tests.support.inputs.source_apps import create_build_request, write_files
 
-RELEASES = {"v23.1.0": False, "v22.2.0": "Jod", "v22.1.0": "Jod", "v18.0.0": "Hydrogen"}
+RELEASES = {"v26.1.0": "Lithium", "v23.1.0": False, "v22.2.0": "Jod", "v22.1.0": "Jod", "v18.0.0": "Hydrogen"}
 BOTH = ("aarch64", "x86_64")
 
 
@@ -93,7 +93,7 @@ def test_version_ranges_follow_npm_semantics(text: str, accepted: str, rejected:
 @pytest.mark.parametrize(
     ("files", "version"),
     [
-        (package(), "v22.2.0"),
+        (package(), "v26.1.0"),
         (package(engines={"node": "23.x"}) | {".nvmrc": "18"}, "v23.1.0"),
         (package() | {".nvmrc": "# pinned\r\nlts/hydrogen\r\n"}, "v18.0.0"),
         (package() | {".node-version": "22.1"}, "v22.1.0"),
@@ -142,11 +142,11 @@ def test_cached_nodejs_download_is_reused_when_mirror_is_unavailable(tmp_path: P
     assert prepare_node(request).runtimes == first.runtimes
     other = prepare_node(create_build_request(tmp_path, {}, "npm start", architectures=("riscv64",)))
     assert not other.runtimes
-    assert "Node.js 22 must be installed on the nodes" in other.warnings[0]
+    assert "Node.js 26 must be installed on the nodes" in other.warnings[0]
 
 
 def test_corrupt_nodejs_download_is_rejected(tmp_path: Path, mirror: Path) -> None:
-    for archive in mirror.glob("v22.2.0/*.gz"):
+    for archive in mirror.glob("v26.1.0/*.gz"):
         shutil.copy(mirror / "v18.0.0/node-v18.0.0-linux-x64.tar.gz", archive)
     with pytest.raises(FailedPrecondition, match="doesn't match its checksum"):
         prepare_node(create_build_request(tmp_path, package(), "npm start"))
@@ -463,7 +463,7 @@ def test_variable_replaces_unusable_nodejs_version(tmp_path: Path) -> None:
     with pytest.raises(InvalidArgument) as raised:
         prepare_node(request)
     assert "swarmctl env set APP NODE_VERSION=26`" in raised.value.problems[0].hint
-    assert "22.2.0" in prepare_node(replace(request, env={"NODE_VERSION": "22"})).summary
+    assert "26.1.0" in prepare_node(replace(request, env={"NODE_VERSION": "26"})).summary
 
 
 @pytest.mark.usefixtures("mirror")
@@ -564,7 +564,7 @@ def test_nodejs_keeps_version_of_release_if_declaration_allows(tmp_path: Path) -
     request = replace(request, pins={key: "node=22.1.0"})
     assert prepare_node(replace(request, updates_runtimes=True)).version == "Node.js 22.2.0"
     write_files(request.directory, package(engines={"node": ">=22"}))
-    assert prepare_node(request).version == "Node.js 22.2.0"
+    assert prepare_node(request).version == "Node.js 26.1.0"
 
 
 @pytest.mark.parametrize("lock", ["chromedriver@^120:", '{"dependencies": {"chromedriver": {}}}'])

@@ -159,6 +159,8 @@ def test_database_that_setup_offers_gets_no_hint() -> None:
         ("ModuleNotFoundError: No module named 'distutils'", "3.11"),
         ("ModuleNotFoundError: No module named 'cgi'", "3.12"),
         ("AttributeError: module 'pkgutil' has no attribute 'get_loader'", "3.12"),
+        ("ModuleNotFoundError: No module named 'sre_parse'", "3.14"),
+        ("AttributeError: 'SourceFileLoader' object has no attribute 'load_module'", "3.14"),
     ],
 )
 def test_crash_on_recent_python_suggests_older_one(output: str, version: str) -> None:

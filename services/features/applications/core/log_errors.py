@@ -24,6 +24,10 @@ _REMOVED_FROM_PYTHON: Final = {
         r"No module named '(?:cgi|cgitb|crypt|imghdr|sndhdr|audioop|pipes|telnetlib|uu|xdrlib|lib2to3)'"
     ): "3.12",
     re.compile(r"module '(?:pkgutil|ast)' has no attribute|cannot import name '\w+' from '(?:pkgutil|ast)'"): "3.12",
+    re.compile(
+        r"No module named 'sre_(?:compile|constants|parse)'"
+        r"|(?:has no attribute|cannot import name) '(?:CGIHTTPRequestHandler|no_type_check_decorator|load_module)'"
+    ): "3.14",
 }
 """The errors about removed parts of the standard library, each with a version that has them."""
 _PORTS: Final = {
