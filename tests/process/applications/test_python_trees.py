@@ -21,6 +21,7 @@ import pytest
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
 from swarmbus.features.applications.builders.packaging import build_app_files, prepare_toolchains
+from swarmbus.features.applications.builders.python import version_choice
 from swarmbus.features.applications.builders.python.toolchain import prepare_python
 from swarmbus.features.applications.builders.source_files import list_application_files
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
@@ -168,8 +169,11 @@ def test_unavailable_python_version_is_replaced_by_closest_patch_release_or_reje
         prepare(app)
 
 
-def test_deploy_selects_newest_python_version_that_pinned_wheels_support(app: Path) -> None:
+def test_deploy_selects_newest_python_version_that_pinned_wheels_support(
+    app: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     major, minor, patch = full_version().split(".")
+    monkeypatch.setattr(version_choice, "DEFAULT_MINOR", int(minor) + 1)
     write_wheel(app.parent, "fast", "fast", f"{ABI}-manylinux_2_28_{NATIVE_ARCH}")
     write_wheel(app.parent, "recent", "recent", metadata=f"Requires-Python: >={major}.{minor}.{patch}\n")
     write_wheel(app.parent, "gunicorn", "served")
