@@ -97,7 +97,8 @@ BEFORE = {
     "no node runs before you ask for it": "! systemctl is-active swarmbus",
     "the unit makes a node": f"systemctl enable --now swarmbus && {READY}",
     "the doctor finds no problem": "supervisor doctor",
-    "the node knows time zones": f"{CREATE} nightly --schedule '30 2 * * *' --schedule-time-zone Europe/Berlin -- true",
+    "the node knows time zones": f"{CREATE} nightly --mode replicated-job --schedule '30 2 * * *'"
+    " --schedule-time-zone Europe/Berlin -- true",
     "a service runs": "swarmctl service create -q --name web --replicas 2 --publish 8080:80 --limit-memory 64m"
     f" --limit-cpu 0.5 --driver process -- python3 -m http.server '{{{{.Task.Port}}}}' && {WAIT_FOR_SERVICE} && {TASKS} > before",
     "the kernel holds its limits": LIMITED,

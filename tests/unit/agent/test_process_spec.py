@@ -102,7 +102,7 @@ def test_oom_is_reported_only_when_task_itself_was_killed(end: Exit, status: int
 def test_taskd_encodes_paths_and_commands_as_utf8_in_every_locale(tmp_path: Path) -> None:
     subprocess.run(("localedef", "-i", "en_US", "-f", "ISO-8859-1", tmp_path / "latin"), check=True)
     script = "import os, sys; sys.stdout.buffer.write(os.fsencode('\\xf6'))"
-    environment = {"LC_ALL": "latin", "LOCPATH": str(tmp_path)}
+    environment = {"LC_ALL": "latin", "LOCPATH": str(tmp_path), "PYTHONUTF8": "0"}
     plain, ours = (
         subprocess.run(
             (sys.executable, *options, "-c", script), env=environment, capture_output=True, check=True
