@@ -5,6 +5,7 @@
 - A ``StoreStep`` is a pure function from one object to its current form. The leader applies it in transactions, and a
   restore or a recovery applies it to each object of the backup.
 - A ``ServiceStep`` is a store step for a service that also reads the other services.
+- A ``ResourceStep`` is a store step for a resource that also reads the other resources, and the services.
 - A ``DiskStep`` changes a state directory when its node starts. Each of its writes is atomic. If it raises OSError, the
   node starts anyway, and the step runs again at the next start.
 

@@ -317,8 +317,8 @@ GUARDS = (
     _guard(
         "features/releases/core/rollback_targets.py",
         "a rollback trusts an operator's spec for a protected service",
-        ".difference(known.protected) if",
-        " if",
+        ".difference(known.protected)",
+        "",
         "shell/releases/test_rollback_permissions.py",
     ),
     _guard(

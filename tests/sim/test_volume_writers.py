@@ -106,6 +106,17 @@ def test_databases_on_separate_hosts_can_use_same_path() -> None:
     check(scenario)
 
 
+def test_node_label_that_lets_two_databases_meet_is_issue() -> None:
+    async def scenario(user: User) -> None:
+        for name, node in (("db", "w1"), ("postgres", "w2")):
+            await user.run(f"node update --label-add {name}=yes {node}")
+            await user.run(create(name, "/srv/data", "bind", f"--constraint node.labels.{name}==yes"))
+        await user.run("node update --label-add postgres=yes w1")
+        assert "service db and postgres both run PostgreSQL" in await user.run("why")
+
+    check(scenario)
+
+
 def test_database_gets_no_second_server_from_scaling_or_start_first_update() -> None:
     async def scenario(user: User) -> None:
         assert "acts as stop-first" in await user.run(create("db", more="--update-order start-first"))

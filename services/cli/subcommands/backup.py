@@ -153,11 +153,7 @@ async def _restore_backup(context: Context, flags: argparse.Namespace) -> None:
 
 
 def _report_rolled_back_services(context: Context, content: BackupContent) -> None:
-    services, is_exact = (
-        (each for each in content.objects if isinstance(each, Service)),
-        content.parts[0].has_local_volumes,
-    )
-    for service in (each for each in services if restores_previous_spec(each, is_exact=is_exact)):
+    for service in (each for each in content.objects if isinstance(each, Service) and restores_previous_spec(each)):
         context.output.print_to_stderr(
             f"{service.name} gets its previous version, because its update was unfinished at the time of the backup"
         )

@@ -88,6 +88,6 @@ def plan_migration(state: StoreState) -> list[list[Op]]:
     transactions: dict[str, list[Op]] = defaultdict(list)
     for _, objects in state.take_snapshot().tables if done < len(steps.STEPS) else ():
         for old in objects:
-            if (new := steps.upgrade_object(old, done, state.services.values())) is not old:
+            if (new := steps.upgrade_object(old, done, state.services.values(), state.resources.values())) is not old:
                 transactions[old.service_id if isinstance(old, SpecVersion) else old.id].append(build_update_op(new))
     return list(transactions.values())

@@ -344,7 +344,7 @@ class ReleaseRecord(Value, frozen=True, kw_only=True):
     author: User | None = None
     """The operator who supplied the specs, or could have written those of existing services. None for an admin."""
     authorship: Authorship | None = None
-    """None without an author, and in the records of version 0.3.0."""
+    """None without an author."""
     removed_logins: tuple[ServiceSpec, ...] = ()
     """While an operator's release is active, the image and the registry login of each service that it removes early."""
     config_ids: tuple[str, ...] = ()

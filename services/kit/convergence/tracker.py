@@ -256,8 +256,7 @@ class Convergence:
         canary, is_empty = get_canary_status(self._service), self._service.spec.mode == Replicated(replicas=0)
         if canary is None or not (is_empty or is_waiting_for_promotion(self._service)):
             return ""
-        step = describe_canary_step(self._service) + (" without replicas" if is_empty else "")
-        return f"{canary.failure}; {step}" if canary.failure else step
+        return describe_canary_step(self._service) + (" without replicas" if is_empty else "")
 
     def _find_slot_failure(self, groups: tuple[Group, ...]) -> str:
         """Return the reason that a slot won't converge, or an empty string."""

@@ -5,10 +5,9 @@ from __future__ import annotations
 from swarmbus.kit.model.objects import Network, Object, Service
 from swarmbus.kit.model.objects_part import has_temporary_label
 from swarmbus.kit.model.retained_objects import is_retained
-from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import UpdateOrder, UpdateState
+from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
-from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
+from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.kit.model.workloads.system_tasks import is_temporary_service
 
@@ -27,11 +26,10 @@ def belongs_to_command(obj: Object) -> bool:
             return False
 
 
-def restores_previous_spec(service: Service, *, is_exact: bool) -> bool:
+def restores_previous_spec(service: Service) -> bool:
     """Return whether a service is restored with its previous spec, because tasks of that spec were still serving.
 
-    With ``is_exact``, the backup has the status of an unfinished update only in that case. Earlier releases always
-    wrote the status, and a service that replaces its only task stop-first is then assumed to run the new spec.
+    A backup has the status of an unfinished update only in that case.
 
     A secret rotation that is progressing is kept, because the old value may have been leaked.
     """
@@ -40,9 +38,6 @@ def restores_previous_spec(service: Service, *, is_exact: bool) -> bool:
         return False
     if get_canary_status(service) is not None:
         return True
-    is_single = isinstance(spec.mode, Replicated) and get_desired_replicas(service) <= 1
-    if not is_exact and is_single and spec.update.order is UpdateOrder.STOP_FIRST:
-        return False
     if status.state is UpdateState.UPDATING:
         return with_secret_versions_of(previous, spec) != spec
     return status.state is UpdateState.PAUSED

@@ -60,4 +60,4 @@ class CanaryStatus(Value, frozen=True, kw_only=True):
     version: int = 0
     """The spec version with which the release started. Later versions differ only in ways that keep tasks running."""
     failure: str = ""
-    """Why the canary failed, if a leader of an earlier release continued it. This release pauses it instead."""
+    """Always empty, except as the input of ``migrations/failed_canaries.py``."""

@@ -14,7 +14,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.model.objects import Extension, Object, Resource, Service
 from swarmbus.kit.state.tables import Table, decode_object, encode_object, get_unique_name
-from swarmbus.migrations.steps import upgrade_objects
+from swarmbus.migrations.backup_parts import upgrade_backup
 
 
 class BackupContent(Struct, frozen=True, kw_only=True):
@@ -45,8 +45,8 @@ def assemble_backup_content(parts: Sequence[BackupItem]) -> BackupContent:
         decoded = [decode_object(Table(each.table), each.object) for each in stored]
     except (ValueError, msgspec.MsgspecError) as error:
         raise FailedPrecondition(f"the backup contains an invalid cluster object: {error}") from None
-    objects = tuple(upgrade_objects(decoded))
-    # The leader gets one part at a time, so its own conversion can't read the services in the other parts.
+    objects = tuple(upgrade_backup(decoded, has_local_volumes=first.has_local_volumes))
+    # The leader gets one part at a time, so its own conversion can't read the objects in the other parts.
     versions = zip(stored, decoded, objects, strict=True)
     converted = (each if new is old else replace(each, object=encode_object(new)) for each, old, new in versions)
     parts = [replace(part, objects=tuple(islice(converted, len(part.objects)))) for part in parts]

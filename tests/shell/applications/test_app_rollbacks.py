@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.client.images import with_image
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import change_settings, scale_app
@@ -25,6 +26,7 @@ from swarmbus.kit.model.workloads.persistent_paths import Links, get_links, pref
 from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes
 from swarmbus.operations.scaling import parse_service_size
 from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.spec.stack.file import parse_stack_files
 from tests.shell.applications.test_app_releases import command, deploy, get_ports, process, read_web, set_mode
 from tests.shell.releases.test_releases import LONG_S, Blog, render
 from tests.shell.releases.test_releases import run as run
@@ -43,6 +45,23 @@ async def add_domain(blog: Blog, app: str = "blog") -> None:
 
 def link(*paths: str) -> list[str]:
     return [each.replace("$", "$$") for each in prefix_links(Links(entries=paths), ["serve"])]
+
+
+def test_rollback_restores_image_of_deployment_that_was_not_recorded(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmbus.features.releases.workflows.deploying.deployment.PACKED_PLAN_BYTES_MAX", 0)
+    first, second = (f"127.0.0.1:4250/blog:v{number}@sha256:{number:064}" for number in (1, 2))
+
+    async def test(blog: Blog) -> None:
+        content = render(web={"x-driver": "process", "command": ["serve"], "deploy": {"replicas": 0}})
+        file = parse_stack_files([("stack.yaml", content)], "blog", {})
+        for image in first, second:
+            built = replace(file, services=(with_image(file.services[0], image, ()),))
+            await command(blog, resolve_image="never").run(built)
+        assert await blog.outcomes() == []
+        await blog.roll_back()
+        assert blog.images() == {"web": first}
+
+    run(test)
 
 
 def test_rollback_undoes_domain_and_keeps_port(run: Any) -> None:

@@ -43,6 +43,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, RestartCondition, Role, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.storage.local_volumes import DOCKER, UNKNOWN_NODE
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
+from swarmbus.migrations.backup_parts import upgrade_backup
 from swarmbus.operations.cluster_backup.file import decrypt_backup
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
@@ -322,7 +323,8 @@ def test_restore_does_not_downgrade_database_whose_update_stayed_paused(is_old):
     drain(old, node)
     assert old.service("db").update_status.state is UpdateState.PAUSED
     assert restored(old, is_old=is_old).service("db").spec.task.container.image == "v2"
-    assert not restores_previous_spec(old.service("db"), is_exact=False)
+    [converted] = upgrade_backup([old.service("db")], has_local_volumes=False)
+    assert (restores_previous_spec(old.service("db")), restores_previous_spec(converted)) == (True, False)
 
 
 def test_service_waits_for_volume_that_may_have_been_created_after_backup():

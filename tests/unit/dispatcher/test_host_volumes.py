@@ -249,6 +249,16 @@ def test_volume_stays_exposed_after_its_service_until_admin_only_service_mounts_
     assert find_gained() == [("site_files", False)]
 
 
+def test_volume_has_no_record_if_its_service_is_removed_before_its_node_reports_it() -> None:
+    """An admin's deployment therefore distrusts the existing volumes of persistent paths."""
+    swarm = build_cluster(node_with())
+    swarm.remove_service("site_agent")
+    swarm.write(create(COPY))
+    swarm.settle()
+    exposure = VolumeExposure(swarm.state)
+    assert DATA.name in exposure.existing - exposure.exposed
+
+
 def test_backup_job_does_not_make_volume_of_operator_trusted() -> None:
     container = replace(BACKUP.spec.task.container, mounts=MOUNTED.spec.task.container.mounts)
     backup = replace(BACKUP, spec=replace(BACKUP.spec, task=replace(BACKUP.spec.task, container=container)))

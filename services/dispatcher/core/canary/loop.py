@@ -224,8 +224,7 @@ class CanaryLoop:
             observation.next_evaluation = now + self._interval_s
             observation.analysis.is_sticky = _is_sticky(service.spec)
             observation.evaluate(step, self._seen_at, self._interval_s, now)
-        stored = _build_failure_reason(status.canary.failure) if status.canary.failure else None
-        if cause := stored or self._find_failure(view, service, step, observation):
+        if cause := self._find_failure(view, service, step, observation):
             # A surge of 4xx responses can be intended, so it is for a user to judge.
             is_proven = slots.failed is not None or observation.failed_check is not Check.CLIENT_ERRORS
             may_roll_back = is_proven and not is_retained(service.spec.annotations)

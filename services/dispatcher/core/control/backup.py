@@ -208,7 +208,8 @@ def plan_backup_restore(
     ``RestoreRequest`` describes the options. Raises InvalidArgument if an item is not a valid store object.
     """
     restore = _PartRestore(state, at, has_local_volumes=has_local_volumes, is_recovery=is_recovery)
-    written = sum(map(restore.add, upgrade_backup_part(map(_decode_stored_object, stored))))
+    objects = upgrade_backup_part(map(_decode_stored_object, stored), has_local_volumes=has_local_volumes)
+    written = sum(map(restore.add, objects))
     ops = (
         create(obj) if (old := state.get(*key)) is None else build_update_op(obj, base=old.meta.version)
         for key, obj in restore.objects.items()
@@ -257,7 +258,7 @@ class _PartRestore:
             case _ if self._get(TABLE_OF[type(obj)], obj.id) is not None:
                 return
             case Service():
-                service = self._apply_feature_rules(_recreate_service(obj, is_exact=self._has_local_volumes))
+                service = self._apply_feature_rules(_recreate_service(obj))
                 assert isinstance(service, Service), "a feature doesn't change an object's type"
                 pins = () if self._is_recovery else self._pin_unlocated_volumes(service)
                 yield from (*pins, build_spec_version(service), service)
@@ -385,7 +386,7 @@ def _list_finished_tasks(state: StoreState, service: Service) -> list[Task]:
             if task.status.state is TaskState.COMPLETE
             or ((exited_on_its_own(task) or was_stopped_by_node(task)) and not is_task_active(task))
         ]
-    if not is_migration(service, tasks) or restores_previous_spec(service, is_exact=True):
+    if not is_migration(service, tasks) or restores_previous_spec(service):
         return []
     busy = {get_slot_key(task) for task in current if is_task_active(task) and not task.status.state.terminal}
     done = [
@@ -432,9 +433,9 @@ def _restore_cluster_settings(cluster: Cluster, backed_up: Cluster) -> Iterator[
         yield restored
 
 
-def _recreate_service(backed_up: Service, *, is_exact: bool) -> Service:
+def _recreate_service(backed_up: Service) -> Service:
     """Return a service with its published ports. All tasks are new, so an unfinished update or canary is rolled back."""
-    if restores_previous_spec(backed_up, is_exact=is_exact):
+    if restores_previous_spec(backed_up):
         backed_up = roll_back_service(backed_up, keep_previous=True)
     reject(find_service_errors(backed_up.spec, backed_up.spec))
     return replace(with_meta(backed_up, Meta()), update_status=None)

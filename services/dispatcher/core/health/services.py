@@ -135,7 +135,10 @@ def _find_root_task_issue(context: IssueContext, service: Service) -> Iterator[I
 
 
 def _find_second_server_issue(context: IssueContext, service: Service) -> Iterator[Issue]:
-    """Report the older of two services that run a database on the same files, which earlier releases accepted."""
+    """Report the older of two services that run a database on the same files.
+
+    A write of a service can't cause that, but a new node or label can, if it satisfies the constraints of both.
+    """
     if (server := find_server(context.view, service)) is None:
         return
     files = server.files

@@ -6,8 +6,7 @@ Invariants:
 - A link that a session creates for its own user ends with that session, and so does the session that the link starts.
 - A link for another user, and everything that descends from it, ends when its issuer is removed, renewed, demoted, or
   revoked. It outlasts an issuer who only signs out or expires, because admins invite their teammates that way.
-- A user's record remains, even if it is empty, for as long as their key is valid. Version 0.3.0 backs up these records,
-  and would restore a missing one with its revoked sessions.
+- A user's record outlasts their links and sessions, because it also counts their recent links for the rate limit.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ def apply_canary_rules(old: Service, new: Service) -> Service:
             raise InvalidArgument.at("update.canary", "cannot be removed during a canary release", hint=hint)
         if steps == old.spec.update.canary:
             return replace(new, update_status=old.update_status)
-        return with_canary_status(new, CanaryStatus(version=running.version, failure=running.failure), STARTING)
+        return with_canary_status(new, CanaryStatus(version=running.version), STARTING)
     assert new.previous_spec is not None, "an update has a previous spec"
     if not steps or is_same_work(new.previous_spec, new.spec):
         return new
@@ -106,8 +106,7 @@ def advance_canary(service: Service, *, fully: bool = False, note: str = "") -> 
     assert status.canary is not None
     if not fully and status.canary.step + 1 < len(service.spec.update.canary):
         return with_canary_status(service, replace(status.canary, step=status.canary.step + 1, started_at=0), STARTING)
-    failure = status.canary.failure
-    reason = UpdateReason(detail=IN_PROGRESS, canary_note=failure or note, is_canary_failure_ignored=bool(failure))
+    reason = UpdateReason(detail=IN_PROGRESS, canary_note=note)
     return replace(service, update_status=with_update_reason(replace(status, canary=None), reason))
 
 

@@ -80,7 +80,8 @@ def find_derivations(
 ) -> dict[str, Derivation]:
     """Return the derived variables among a record's entries.
 
-    Version 0.4.0 stored no derivations, so a variable without one counts if it is just one of the site's ``addresses``.
+    A variable without a derivation counts if it is just one of the site's ``addresses``, because a user may have run
+    the ``env set`` command that a setup plan prints, which stores none.
     """
     settings, found = parse_settings(entries), {}
     candidates = [msgspec.structs.replace(each, template=template) for each in addresses for template in _TEMPLATES]

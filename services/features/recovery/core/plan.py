@@ -319,7 +319,7 @@ class _Planner:
 
     def _settle(self, service: Service, now: float) -> Service:
         """Return a service with the version that was serving, and without a scheduled run to finish or to catch up on."""
-        if restores_previous_spec(service, is_exact=True):
+        if restores_previous_spec(service):
             service = roll_back_service(service, keep_previous=True)
             self._note(
                 f"service {service.name} was being updated, and runs its previous version", suggest("deploy it again")

@@ -218,7 +218,7 @@ def _with_author(
     if plan.restores:
         target = find_record(state, plan.stack, plan.restores)
         if target.author != operator:  # An operator's own writes are checked anyway.
-            rollback_targets.check_restored_specs(state, plan, target, earlier)
+            rollback_targets.check_restored_specs(state, plan, target)
         record = replace(record, author=target.author, authorship=target.authorship)
     if operator is None:
         return record

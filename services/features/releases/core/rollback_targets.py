@@ -236,25 +236,20 @@ def list_removed_logins(state: StoreState, plan: ReleasePlan, authorship: Author
     )
 
 
-def check_restored_specs(
-    state: StoreState, plan: ReleasePlan, target: ReleaseRecord, earlier: Sequence[ReleaseRecord]
-) -> None:
+def check_restored_specs(state: StoreState, plan: ReleasePlan, target: ReleaseRecord) -> None:
     """Raise PermissionDenied unless the author of a rollback's target may make the changes that no admin wrote.
 
     Otherwise, an operator could record a spec, or omit a service, and let another user's rollback apply that.
     """
     if target.author is None:
         return
-    known = target.authorship
-    if known is None:  # An earlier version recorded the release.
-        before = [each for each in earlier if each.release.number < target.release.number][-1:]
-        known = Authorship(by_admin=tuple(_list_inherited(before, target.unpack_plan())))
+    known = target.authorship or Authorship(protected=tuple(step.name for step in plan.all_steps))  # Trust nothing.
     by_admin = set(known.by_admin)
     steps = [x for x in plan.all_steps if x.verb is not PlanAction.LEAVE and not (x.spec and x.name in by_admin)]
     if len(steps) > OPERATOR_SPECS_MAX:
         raise PermissionDenied(f"cannot restore more than {OPERATOR_SPECS_MAX} services from an operator's release")
     # Host access that a service has gained since the release must not keep an admin from undoing that change.
-    demoted = {step.name for step in steps}.difference(known.protected) if target.authorship else set()
+    demoted = {step.name for step in steps}.difference(known.protected)
     check = PermissionCheck(target.author, state, grants=known.grants, demoted=demoted)
     for step in steps:
         old = state.find_service_by_name(step.name)

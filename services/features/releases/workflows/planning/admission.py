@@ -97,7 +97,7 @@ async def _distrust_persistent_volumes(
 ) -> Iterable[ExposedVolume]:
     """Treat each existing volume for persistent paths as one that an operator has mounted.
 
-    Their names are predictable, and version 0.4.0 didn't record which volumes operators used.
+    Their names are predictable, and a volume gets no record if its service is removed before its node reports it.
     """
     if not (unknown := {each.name for each in volumes if not each.is_known}):
         return volumes

@@ -333,7 +333,10 @@ def _keep_current_settings(
 def _plan_image_rollback(
     context: Context, name: str, existing: Sequence[Service], history: Sequence[records.Release], version: str
 ) -> tuple[ServiceStep, ...]:
-    """Plan the rollback of native processes to an image from before the cluster recorded releases."""
+    """Plan the rollback of native processes to an image that no release has.
+
+    A deployment isn't recorded in safe mode, or if its plan is too large.
+    """
     services = [
         each for each in existing if each.spec.annotations.labels.get(VERSIONS) and not is_unscheduled_job(each.spec)
     ]

@@ -1,6 +1,6 @@
-"""The swarmctl and the Python client of the previous release work with a current node.
+"""The swarmctl of the previous release updates, inspects, and removes services on a current node.
 
-Scripts that were written for them also work with the current swarmctl, whose JSON has every documented key.
+Scripts that were written for it also work with the current swarmctl, whose JSON has every documented key.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import pytest
 
 from tests.support.nodes.installed_nodes import PREVIOUS_COMMIT, export_previous_release, run_release
 from tests.support.nodes.swarm import Swarm, SwarmNode
-from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -22,21 +21,8 @@ STACK = """
 services:
   web:
     x-driver: process
-    command: [sh, -c, "echo started; exec sleep 100000"]
+    command: [sleep, "100000"]
     deploy: {update_config: {monitor: 0.1s}, rollback_config: {monitor: 0.1s}}
-"""
-CLIENT = """
-import sys
-from swarmbus import BlockingClient, NotFound
-
-with BlockingClient(sys.argv[1]) as client:
-    client.services.scale(sys.argv[2], 2)
-    client.services.wait(sys.argv[2])
-    print(sum(task.status.state.name == "RUNNING" for task in client.services.tasks(sys.argv[2])))
-    try:
-        client.services.get("missing")
-    except NotFound:
-        print("not found")
 """
 ALIAS_KEYS = (".mend", ".words")
 """0.5.0 prints these keys in addition to the documented ones."""
@@ -67,7 +53,7 @@ def list_keys(value: object, path: str = "") -> set[str]:
     return {path}
 
 
-def test_released_clients_manage_stack_on_current_node(tmp_path: Path, node: SwarmNode) -> None:
+def test_previous_swarmctl_manages_stack_and_its_json_keys_remain(tmp_path: Path, node: SwarmNode) -> None:
     (source := tmp_path / "release").mkdir()
     if error := export_previous_release(source, PREVIOUS_COMMIT, paths=("services", "swarmbus")):
         pytest.skip(
@@ -80,12 +66,10 @@ def test_released_clients_manage_stack_on_current_node(tmp_path: Path, node: Swa
 
     (tmp_path / "stack.yaml").write_text(STACK)
     swarmctl(f"stack deploy --stable 0.1s -c {tmp_path}/stack.yaml shop")
-    wait_until(lambda: "started" in swarmctl("service logs shop_web"), "the task has logged a line")
     swarmctl("service update --env-add COLOR=blue shop_web")
     assert swarmctl("exec shop_web printenv COLOR") == "blue\n"
     swarmctl("service rollback shop_web")
     assert "COLOR=blue" not in swarmctl("exec shop_web printenv")
-    assert run_release(source, sys.executable, "-P", "-c", CLIENT, node.control_socket, "shop_web") == "2\nnot found\n"
     for query in QUERIES:
         line = f"{query} --json"
         missing = list_keys(json.loads(swarmctl(line))) - list_keys(json.loads(node.swarmctl(*line.split())))
