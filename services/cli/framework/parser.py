@@ -186,6 +186,14 @@ def repeatable_flag(*names: str, **settings: Any) -> Arguments:
     return lambda parser: add_repeatable_flag(parser, *names, **settings)
 
 
+def conflicting_flags(flag: str, other: str) -> Arguments:
+    return lambda parser: parser.declare_conflict(flag, other)
+
+
+def ignored_flags(*flags: str, with_flag: str) -> Arguments:
+    return lambda parser: parser.declare_ignored(*flags, with_flag=with_flag)
+
+
 def add_json_flag(parser: argparse.ArgumentParser) -> None:
     add_boolean_flag(parser, "--json", help="print JSON")
 

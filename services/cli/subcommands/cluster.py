@@ -11,7 +11,7 @@ from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.formatting.tables import CLUSTER_HEADER, build_cluster_rows
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, declare_command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     SETTING,
@@ -228,6 +228,7 @@ def _read_pem_file(path: str) -> bytes:
         raise UsageError(f"cannot read {path}: {error.strerror}", "specify a PEM file") from None
 
 
+@declare_command("update", "update settings or rotate join tokens", _add_update_arguments)
 async def _update_cluster(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
     for role in flags.rotate_join_token:
@@ -355,10 +356,5 @@ COMMANDS = (
     _list_clusters,
     _rotate_root_ca,
     _show_or_rotate_unlock_key,
-    Command(
-        name="update",
-        summary="update settings or rotate join tokens",
-        arguments=_add_update_arguments,
-        run=_update_cluster,
-    ),
+    _update_cluster,
 )

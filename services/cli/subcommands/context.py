@@ -9,7 +9,7 @@ from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
-from swarmbus.cli.framework.parser import CommandParser, UsageError, argument
+from swarmbus.cli.framework.parser import UsageError, argument
 from swarmbus.cli.framework.saved_contexts import LOCAL_CONTEXT, SavedContexts
 from swarmbus.cli.subcommands.secrets_configs import read_file_or_stdin
 from swarmbus.kit.runtime.text_files import read_file
@@ -102,18 +102,17 @@ async def _update_context(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_to_stderr(f"{flags.name} now connects to {remote.through} as {remote.credential.user}")
 
 
-def _add_name_argument(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="CONTEXT", help=f"name of a context, or '{LOCAL_CONTEXT}' for the local node")
+_NAME_ARGUMENT = argument("name", metavar="CONTEXT", help=f"name of a context, or '{LOCAL_CONTEXT}' for the local node")
 
 
-@declare_command("use", "set the current context", _add_name_argument, needs_node=False)
+@declare_command("use", "set the current context", _NAME_ARGUMENT, needs_node=False)
 async def _use_context(context: Context, flags: argparse.Namespace) -> None:
     contexts = _load_contexts_requiring_name(flags.name)
     contexts.current = "" if flags.name == LOCAL_CONTEXT else flags.name
     contexts.save()
 
 
-@declare_command("rm", "remove a context", _add_name_argument, aliases=("remove",), needs_node=False)
+@declare_command("rm", "remove a context", _NAME_ARGUMENT, aliases=("remove",), needs_node=False)
 async def _remove_context(context: Context, flags: argparse.Namespace) -> None:
     if flags.name == LOCAL_CONTEXT:
         context.output.print_warnings([f"the context {LOCAL_CONTEXT} is built in and cannot be removed"])

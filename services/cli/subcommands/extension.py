@@ -6,8 +6,8 @@ import argparse
 
 from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, add_repeatable_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import argument, repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands, parse_labels
 from swarmbus.kit.model.extensions import ExtensionSpec
 from swarmbus.kit.model.objects import Extension
@@ -15,12 +15,13 @@ from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 
 
-def _add_create_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the resource type")
-    parser.add_argument("--description", default="", metavar="TEXT", help="description of the resource type")
-    add_repeatable_flag(parser, "-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)")
-
-
+@declare_command(
+    "create",
+    "create a custom resource type",
+    argument("name", metavar="NAME", help="name of the resource type"),
+    argument("--description", default="", metavar="TEXT", help="description of the resource type"),
+    repeatable_flag("-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)"),
+)
 async def _create_extension(context: Context, flags: argparse.Namespace) -> None:
     labels = parse_labels(flags.label, "--label")
     spec = ExtensionSpec(annotations=Annotations(name=flags.name, labels=labels), description=flags.description)
@@ -47,9 +48,7 @@ EXTENSION = ObjectTypeCommands[Extension](
     page=format_extension_details,
 )
 COMMANDS = (
-    Command(
-        name="create", summary="create a custom resource type", arguments=_add_create_arguments, run=_create_extension
-    ),
+    _create_extension,
     EXTENSION.build_list_command(),
     EXTENSION.build_inspect_command("show an extension"),
     EXTENSION.build_remove_command("remove extensions that have no resources"),

@@ -7,7 +7,7 @@ import argparse
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
-from swarmbus.cli.framework.parser import CommandParser, add_json_flag, argument
+from swarmbus.cli.framework.parser import add_json_flag, argument
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.stored_operations import OperationState
 from swarmbus.kit.model.syntax.time_format import format_age
@@ -30,11 +30,10 @@ async def _list_operations(context: Context, flags: argparse.Namespace) -> None:
     context.output.table(("ID", "OPERATION", "STATE", "STEP", "AGE", "BY"), rows)
 
 
-def _add_reference(parser: CommandParser) -> None:
-    parser.add_argument("ref", metavar="ID", help="ID or ID prefix of the operation")
+_REFERENCE_ARGUMENT = argument("ref", metavar="ID", help="ID or ID prefix of the operation")
 
 
-@declare_command("wait", "follow an operation, and print its outcome", _add_reference)
+@declare_command("wait", "follow an operation, and print its outcome", _REFERENCE_ARGUMENT)
 async def _wait_for_operation(context: Context, flags: argparse.Namespace) -> None:
     operation = (await context.client.operations.follow(flags.ref)).operation
     if operation.is_run_by_client and operation.state.is_active:
@@ -46,7 +45,7 @@ async def _wait_for_operation(context: Context, flags: argparse.Namespace) -> No
 @declare_command(
     "cancel",
     "undo an operation, or dismiss its failure",
-    _add_reference,
+    _REFERENCE_ARGUMENT,
     argument(
         "--force", action="store_true", help="stop the operation without undoing it, which can leave a service stopped"
     ),

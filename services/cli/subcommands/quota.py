@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import TableCell, TextStyle
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, declare_command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import CommandParser, add_json_flag, argument
 from swarmbus.kit.errors import InvalidArgument, NotFound
@@ -49,6 +49,7 @@ def _add_set_arguments(parser: CommandParser) -> None:
         )
 
 
+@declare_command("set", "create a quota or change its limits", _add_set_arguments)
 async def _set_quota(context: Context, flags: argparse.Namespace) -> None:
     reading = ErrorCollector()
     changes = {
@@ -123,7 +124,7 @@ async def _remove_quotas(context: Context, flags: argparse.Namespace) -> Command
 
 
 COMMANDS = (
-    Command(name="set", summary="create a quota or change its limits", arguments=_add_set_arguments, run=_set_quota),
+    _set_quota,
     _list_quotas,
     _remove_quotas,
 )

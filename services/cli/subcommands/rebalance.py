@@ -11,10 +11,11 @@ from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
-    CommandParser,
     UsageError,
-    add_boolean_flag,
     add_json_flag,
+    argument,
+    boolean_flag,
+    ignored_flags,
 )
 from swarmbus.kit.messages.rebalance import Move, RebalanceReply
 from swarmbus.kit.model import parsing
@@ -27,22 +28,20 @@ HEADER = ("SERVICE", "SLOT", "FROM", "TO")
 BALANCED_MESSAGE = "nothing to move: the nodes are as balanced as possible"
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
-        "services", nargs="*", metavar="SERVICE", help="services to rebalance (default: all replicated services)"
-    )
-    add_boolean_flag(parser, "--dry-run", help="show which tasks would move, without moving them")
-    parser.add_argument(
+@declare_command(
+    "rebalance",
+    "move running tasks to balance the nodes",
+    argument("services", nargs="*", metavar="SERVICE", help="services to rebalance (default: all replicated services)"),
+    boolean_flag("--dry-run", help="show which tasks would move, without moving them"),
+    argument(
         "--parallelism",
         metavar="NUMBER",
         help="number of tasks to move at a time (default: the cluster's --rebalance-parallelism, or 1)",
-    )
-    parser.add_argument("--delay", metavar="DURATION", help="delay between batches of task moves (default 0s)")
-    add_json_flag(parser)
-    parser.declare_ignored("--delay", with_flag="--dry-run")
-
-
-@declare_command("rebalance", "move running tasks to balance the nodes", _add_arguments)
+    ),
+    argument("--delay", metavar="DURATION", help="delay between batches of task moves (default 0s)"),
+    add_json_flag,
+    ignored_flags("--delay", with_flag="--dry-run"),
+)
 async def _rebalance_tasks(context: Context, flags: argparse.Namespace) -> None:
     if flags.json and not flags.dry_run:
         raise UsageError("--json is supported only for a rebalance plan", "add --dry-run")

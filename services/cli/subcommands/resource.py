@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.inspect_views import format_field_lines
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_repeatable_flag
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import UsageError, argument, repeatable_flag
 from swarmbus.cli.subcommands.common_subcommands import ObjectTypeCommands, parse_labels
 from swarmbus.cli.subcommands.secrets_configs import add_label_update_flags, build_label_updater, read_file_or_stdin
 from swarmbus.kit.model.extensions import ResourceSpec
@@ -18,15 +18,14 @@ from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 
 
-def _add_create_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the resource")
-    parser.add_argument(
-        "file", nargs="?", metavar="FILE", help="file to read the resource's data from, or - for standard input"
-    )
-    parser.add_argument("--kind", required=True, metavar="EXTENSION", help="extension that defines the resource's type")
-    add_repeatable_flag(parser, "-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)")
-
-
+@declare_command(
+    "create",
+    "create a custom resource",
+    argument("name", metavar="NAME", help="name of the resource"),
+    argument("file", nargs="?", metavar="FILE", help="file to read the resource's data from, or - for standard input"),
+    argument("--kind", required=True, metavar="EXTENSION", help="extension that defines the resource's type"),
+    repeatable_flag("-l", "--label", metavar="KEY=VALUE", help="set a label (repeatable)"),
+)
 async def _create_resource(context: Context, flags: argparse.Namespace) -> None:
     labels = parse_labels(flags.label, "--label")
     payload = b"" if flags.file is None else read_file_or_stdin(flags.file)
@@ -49,14 +48,28 @@ def format_resource_details(resource: Resource) -> list[str]:
     )
 
 
-def _add_update_arguments(parser: CommandParser) -> None:
-    RESOURCE.add_object_argument(parser)
-    parser.add_argument(
+RESOURCE = ObjectTypeCommands[Resource](
+    name="resource",
+    objects=lambda client: client.resources,
+    columns={
+        "KIND": lambda resource: resource.spec.kind,
+        "SIZE": lambda resource: format_size(len(resource.spec.payload)),
+    },
+    times=("CREATED", "UPDATED"),
+    page=format_resource_details,
+    keys={"kind": lambda resource: (resource.spec.kind,)},
+)
+
+
+@declare_command(
+    "update",
+    "change a resource's labels or payload",
+    RESOURCE.add_object_argument,
+    argument(
         "file", nargs="?", metavar="FILE", help="file to read the resource's new data from, or - for standard input"
-    )
-    add_label_update_flags(parser)
-
-
+    ),
+    add_label_update_flags,
+)
 async def _update_resource(context: Context, flags: argparse.Namespace) -> None:
     if flags.file is None and not flags.label_add and not flags.label_rm:
         raise UsageError(
@@ -72,26 +85,10 @@ async def _update_resource(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_line((await context.client.resources.update(flags.ref, apply_flags_to_spec)).id)
 
 
-RESOURCE = ObjectTypeCommands[Resource](
-    name="resource",
-    objects=lambda client: client.resources,
-    columns={
-        "KIND": lambda resource: resource.spec.kind,
-        "SIZE": lambda resource: format_size(len(resource.spec.payload)),
-    },
-    times=("CREATED", "UPDATED"),
-    page=format_resource_details,
-    keys={"kind": lambda resource: (resource.spec.kind,)},
-)
 COMMANDS = (
-    Command(name="create", summary="create a custom resource", arguments=_add_create_arguments, run=_create_resource),
+    _create_resource,
     RESOURCE.build_list_command(),
     RESOURCE.build_inspect_command("show a resource and its payload"),
-    Command(
-        name="update",
-        summary="change a resource's labels or payload",
-        arguments=_add_update_arguments,
-        run=_update_resource,
-    ),
+    _update_resource,
     RESOURCE.build_remove_command("remove resources"),
 )

@@ -41,8 +41,7 @@ def _add_service_argument(parser: CommandParser) -> None:
     parser.add_argument("service", metavar="SERVICE", help="service ID, name, or ID prefix")
 
 
-def _add_services_argument(parser: CommandParser) -> None:
-    parser.add_argument("services", nargs="+", metavar="SERVICE", help="service ID, name, or ID prefix")
+_SERVICES_ARGUMENT = argument("services", nargs="+", metavar="SERVICE", help="service ID, name, or ID prefix")
 
 
 def _add_create_arguments(parser: CommandParser) -> None:
@@ -52,6 +51,13 @@ def _add_create_arguments(parser: CommandParser) -> None:
     _add_drop_settings_flag(parser)
 
 
+@declare_command(
+    "create",
+    "create a service and wait until it converges",
+    _add_create_arguments,
+    tail=TrailingArgumentsMode.ARGUMENTS,
+    usage="[IMAGE [COMMAND…] | -- COMMAND…]",
+)
 async def _create_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
     from swarmbus.cli.subcommands.image_resolution import parse_image_resolve_mode  # noqa: PLC0415 - slow to import
@@ -94,6 +100,13 @@ def _add_update_arguments(parser: CommandParser) -> None:
     _add_drop_settings_flag(parser)
 
 
+@declare_command(
+    "update",
+    "update a service and wait until it converges",
+    _add_update_arguments,
+    tail=TrailingArgumentsMode.DASHED,
+    usage="SERVICE [-- COMMAND…]",
+)
 async def _update_service(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.cli.formatting import waiting  # noqa: PLC0415 - slow to import
     from swarmbus.cli.subcommands.image_resolution import build_image_updater  # noqa: PLC0415 - slow to import
@@ -211,6 +224,7 @@ async def _abort_update(context: Context, flags: argparse.Namespace) -> CommandE
     return await waiting.report_change_and_wait(context, service, wait_options, rollback=True)
 
 
+@declare_command("ls", "list services", filters.make_list_flags_adder(*filters.SERVICE_KEYS), aliases=("list",))
 async def _list_services(context: Context, flags: argparse.Namespace) -> None:
     await print_services(context, await context.client.services.list(), flags)
 
@@ -224,7 +238,7 @@ async def print_services(context: Context, services: tuple[Service, ...], flags:
     await show_list_with_issues(context, flags, services, tables.SERVICE_HEADER, rows)
 
 
-@declare_command("ps", "list the tasks of services", _add_services_argument, filters.add_task_list_flags)
+@declare_command("ps", "list the tasks of services", _SERVICES_ARGUMENT, filters.add_task_list_flags)
 async def _list_service_tasks(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     services: list[Service] = []
     outcome = CommandExitCode.OK
@@ -453,46 +467,27 @@ async def _resolve_log_source(context: Context, ref: str, services: list[str], t
         services.append(ref)
 
 
+@declare_command("rm", "remove services and their tasks immediately", _SERVICES_ARGUMENT, aliases=("remove",))
 async def _remove_services(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     return await context.apply_to_each(flags.services, context.client.services.remove)
 
 
-@declare_command("pause", "pause service updates", _add_services_argument)
+@declare_command("pause", "pause service updates", _SERVICES_ARGUMENT)
 async def _pause_service_updates(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     return await context.apply_to_each(flags.services, context.client.services.pause)
 
 
-@declare_command("resume", "resume paused updates", _add_services_argument)
+@declare_command("resume", "resume paused updates", _SERVICES_ARGUMENT)
 async def _resume_service_updates(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     return await context.apply_to_each(flags.services, context.client.services.resume)
 
 
 COMMANDS = (
-    Command(
-        name="create",
-        summary="create a service and wait until it converges",
-        arguments=_add_create_arguments,
-        run=_create_service,
-        tail=TrailingArgumentsMode.ARGUMENTS,
-        usage="[IMAGE [COMMAND…] | -- COMMAND…]",
-    ),
-    Command(
-        name="ls",
-        summary="list services",
-        arguments=filters.make_list_flags_adder(*filters.SERVICE_KEYS),
-        run=_list_services,
-        aliases=("list",),
-    ),
+    _create_service,
+    _list_services,
     _list_service_tasks,
     _inspect_service,
-    Command(
-        name="update",
-        summary="update a service and wait until it converges",
-        arguments=_add_update_arguments,
-        run=_update_service,
-        tail=TrailingArgumentsMode.DASHED,
-        usage="SERVICE [-- COMMAND…]",
-    ),
+    _update_service,
     _roll_back_service,
     _promote_canary,
     _abort_update,
@@ -507,11 +502,5 @@ COMMANDS = (
         run=show_service_logs,
         aliases=("log",),
     ),
-    Command(
-        name="rm",
-        summary="remove services and their tasks immediately",
-        arguments=_add_services_argument,
-        run=_remove_services,
-        aliases=("remove",),
-    ),
+    _remove_services,
 )

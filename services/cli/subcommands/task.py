@@ -8,24 +8,25 @@ from swarmbus.cli.formatting.filters import add_task_list_flags
 from swarmbus.cli.formatting.inspect_views import format_task_details
 from swarmbus.cli.formatting.listing import print_object_details
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, declare_command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
-    CommandParser,
-    add_boolean_flag,
     add_format_flags,
     add_no_resolve_flag,
     argument,
+    boolean_flag,
 )
 from swarmbus.cli.subcommands.service import print_tasks
 from swarmbus.kit.model.states import TaskState
 
 
-def _add_list_arguments(parser: CommandParser) -> None:
-    add_boolean_flag(parser, "-a", "--all", help="include stopped tasks")
-    add_task_list_flags(parser)
-
-
+@declare_command(
+    "ls",
+    "list tasks",
+    boolean_flag("-a", "--all", help="include stopped tasks"),
+    add_task_list_flags,
+    aliases=("list",),
+)
 async def _list_tasks(context: Context, flags: argparse.Namespace) -> None:
     tasks = [
         task
@@ -63,7 +64,7 @@ async def _remove_tasks(context: Context, flags: argparse.Namespace) -> CommandE
 
 
 COMMANDS = (
-    Command(name="ls", summary="list tasks", arguments=_add_list_arguments, run=_list_tasks, aliases=("list",)),
+    _list_tasks,
     _inspect_task,
     _remove_tasks,
 )

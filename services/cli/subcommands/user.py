@@ -33,16 +33,6 @@ from swarmbus.operations.context import fetch_cluster_time
 DEFAULT_TTL = "90d"
 
 
-def _add_create_arguments(parser: CommandParser) -> None:
-    _add_permission_arguments(parser, is_role_required=True)
-    _add_credential_arguments(parser)
-
-
-def _add_update_arguments(parser: CommandParser) -> None:
-    _add_permission_arguments(parser, is_role_required=False)
-    parser.add_argument("--all-stacks", action="store_true", help="remove the user's restriction to stacks")
-
-
 def _add_permission_arguments(parser: CommandParser, *, is_role_required: bool) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the user")
     parser.add_argument(
@@ -87,7 +77,12 @@ def check_writable(file: Path) -> None:
         raise InvalidArgument.at("--output", "is a directory", str(file))
 
 
-@declare_command("create", "create a user and print their credential", _add_create_arguments)
+@declare_command(
+    "create",
+    "create a user and print their credential",
+    partial(_add_permission_arguments, is_role_required=True),
+    _add_credential_arguments,
+)
 async def _create_user(context: Context, flags: argparse.Namespace) -> None:
     create = partial(context.client.users.create, flags.name, UserRole(flags.role), stacks=flags.stack)
     await _issue_credential(context, flags, lambda ttl_s: create(ttl_s=ttl_s))
@@ -117,7 +112,12 @@ async def _renew_user(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_to_stderr(f"The previous credential and all dashboard sessions of {flags.name} are revoked.")
 
 
-@declare_command("update", "change a user's role, or replace their stacks", _add_update_arguments)
+@declare_command(
+    "update",
+    "change a user's role, or replace their stacks",
+    partial(_add_permission_arguments, is_role_required=False),
+    argument("--all-stacks", action="store_true", help="remove the user's restriction to stacks"),
+)
 async def _update_user(context: Context, flags: argparse.Namespace) -> None:
     if flags.stack and flags.all_stacks:
         raise UsageError("--stack and --all-stacks cannot be used together")

@@ -19,7 +19,7 @@ from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command, declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, argument, boolean_flag
+from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, argument, boolean_flag, ignored_flags
 from swarmbus.cli.subcommands import local_volumes
 from swarmbus.cli.subcommands.cluster_volumes import (
     VOLUME,
@@ -39,17 +39,14 @@ from swarmbus.kit.model.text import format_count
 from swarmbus.operations.local_volumes import format_removal_prompt
 
 
-def _add_list_arguments(parser: CommandParser) -> None:
-    make_list_flags_adder(*local_volumes.local_volume_filter_keys({}))(parser)
-    add_boolean_flag(
-        parser, "--local", help="show only local volumes; required to list them with --json, --format, or --quiet"
-    )
-    add_boolean_flag(parser, "--cluster", help="show only cluster volumes")
-    parser.declare_ignored("--cluster", with_flag="--local")
-
-
 @declare_command(
-    "ls", "list volumes, where they are stored or pinned, and what uses them", _add_list_arguments, aliases=("list",)
+    "ls",
+    "list volumes, where they are stored or pinned, and what uses them",
+    make_list_flags_adder(*local_volumes.local_volume_filter_keys({})),
+    boolean_flag("--local", help="show only local volumes; required to list them with --json, --format, or --quiet"),
+    boolean_flag("--cluster", help="show only cluster volumes"),
+    ignored_flags("--cluster", with_flag="--local"),
+    aliases=("list",),
 )
 async def _list_volumes(context: Context, flags: argparse.Namespace) -> None:
     is_for_scripts = bool(flags.json or flags.format or flags.quiet)

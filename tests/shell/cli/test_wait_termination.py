@@ -355,7 +355,7 @@ def test_node_drain_timeout_applies_to_each_node() -> None:
             context.run_for_each = partial(Context.run_for_each, context)
             nodes = [task.node_id for task in tasks]
             flags = Namespace(nodes=nodes, timeout="60s", move_volumes=False, force=False, detach=False, quiet=True)
-            assert await _drain_nodes(context, flags) == CommandExitCode.OK
+            assert await _drain_nodes.run(context, flags) == CommandExitCode.OK
         await bus.close()
 
     run_virtual(scenario)
@@ -431,10 +431,10 @@ def test_node_drain_fails_only_when_replacement_has_node_but_does_not_run(
                 nodes=[task.node_id], timeout=None, move_volumes=False, force=force, detach=False, quiet=True
             )
             if succeeds:
-                assert await _drain_nodes(context, flags) == CommandExitCode.OK
+                assert await _drain_nodes.run(context, flags) == CommandExitCode.OK
             else:
                 with pytest.raises(FailedPrecondition, match="the drain stopped web"):
-                    await _drain_nodes(context, flags)
+                    await _drain_nodes.run(context, flags)
         await bus.close()
 
     run_virtual(scenario)

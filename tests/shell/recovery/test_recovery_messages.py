@@ -140,7 +140,7 @@ def test_backup_list_mentions_backups_before_recovery(monkeypatch: pytest.Monkey
     monkeypatch.setattr(backup, "find_backup_problem", AsyncMock(return_value=None))
     monkeypatch.setattr(recovery_parts, "fetch_cluster_sources", AsyncMock(return_value=[Mock()] * sources))
     monkeypatch.setattr(volume, "show_list", Mock())
-    run_async(volume._list_backups(context := Mock(), Mock(volume="data")))
+    run_async(volume._list_backups.run(context := Mock(), Mock(volume="data")))
     assert ("restore data --from cluster --at" in str(context.output.mock_calls)) == (sources > 1)
 
 

@@ -13,7 +13,6 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
-    CommandParser,
     UsageError,
     add_json_flag,
     argument,
@@ -159,11 +158,10 @@ def _format_delivery_status(alert: Alert, now: float) -> TableCell:
     )
 
 
-def _add_name_argument(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the alert")
+_NAME_ARGUMENT = argument("name", metavar="NAME", help="name of the alert")
 
 
-@declare_command("inspect", "show an alert and its open issues", _add_name_argument, add_json_flag)
+@declare_command("inspect", "show an alert and its open issues", _NAME_ARGUMENT, add_json_flag)
 async def _inspect_alert(context: Context, flags: argparse.Namespace) -> None:
     alert = await context.client.alerts.get(flags.name)
     lines = (
@@ -195,7 +193,7 @@ def _format_alert_details(alert: Alert, now: float) -> Iterator[str]:
     )
 
 
-@declare_command("test", "send a test notification and show the response", _add_name_argument)
+@declare_command("test", "send a test notification and show the response", _NAME_ARGUMENT)
 async def _send_test_alert(context: Context, flags: argparse.Namespace) -> None:
     response = await context.client.alerts.test(flags.name)
     context.output.print_line(replace_control_chars(f"delivered: {response}"))

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.cli.framework.command_context import Context, print_error_with_hints
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
@@ -122,6 +122,18 @@ def _validate_flags(flags: argparse.Namespace) -> None:
             )
 
 
+async def _print_without_cluster(context: Context, flags: argparse.Namespace) -> None:
+    _validate_flags(flags)
+    await _print_stack_file(context, flags, is_offline=True)
+    context.output.print_to_stderr("warning: using 1 replica for each process")
+
+
+@declare_command(
+    "deploy",
+    "build and deploy the application in this directory",
+    add_deploy_arguments,
+    offline_runs={"print": _print_without_cluster},
+)
 async def _deploy_application(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     _validate_flags(flags)
     context.output.on_interrupt = "interrupted: no service was changed"
@@ -217,12 +229,6 @@ def _is_interactive(context: Context) -> bool:
     return False
 
 
-async def _print_without_cluster(context: Context, flags: argparse.Namespace) -> None:
-    _validate_flags(flags)
-    await _print_stack_file(context, flags, is_offline=True)
-    context.output.print_to_stderr("warning: using 1 replica for each process")
-
-
 async def _print_stack_file(context: Context, flags: argparse.Namespace, *, is_offline: bool = False) -> None:
     name = flags.name or ""
     try:
@@ -254,12 +260,4 @@ def _write_new_file(path: str, text: str) -> None:
         raise InvalidArgument.at("--output", f"is not writable: {error.strerror}", path) from None
 
 
-COMMANDS = (
-    Command(
-        name="deploy",
-        summary="build and deploy the application in this directory",
-        arguments=add_deploy_arguments,
-        run=_deploy_application,
-        offline_runs={"print": _print_without_cluster},
-    ),
-)
+COMMANDS = (_deploy_application,)

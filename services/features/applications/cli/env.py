@@ -6,6 +6,7 @@ import argparse
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from swarmbus.cli.formatting.json_view import to_json
@@ -17,7 +18,8 @@ from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
     add_json_flag,
-    add_repeatable_flag,
+    argument,
+    repeatable_flag,
 )
 from swarmbus.features.applications.cli.app_argument import (
     add_app_argument,
@@ -91,19 +93,13 @@ def _list_positionals(first: str | None, others: Sequence[str]) -> list[str]:
     return [*others] if first is None else [first, *others]
 
 
-def _add_set_arguments(parser: CommandParser) -> None:
-    _add_leading_app(parser)
-    parser.add_argument(
-        "variables", nargs="*", metavar="NAME=VALUE", help="variable to set; without =VALUE, use the local value"
-    )
-    add_repeatable_flag(parser, "--env-file", metavar="FILE", help="set the variables in this .env file")
-    add_deploy_wait_flags(parser, is_app=True)
-
-
 @declare_command(
     "set",
     "set variables for all processes of an application, and update them",
-    _add_set_arguments,
+    _add_leading_app,
+    argument("variables", nargs="*", metavar="NAME=VALUE", help="variable to set; without =VALUE, use the local value"),
+    repeatable_flag("--env-file", metavar="FILE", help="set the variables in this .env file"),
+    partial(add_deploy_wait_flags, is_app=True),
     usage="[APP] [NAME=VALUE…]",
 )
 async def _set_variables(context: Context, flags: argparse.Namespace) -> CommandExitCode:
@@ -136,16 +132,12 @@ async def _set_variables(context: Context, flags: argparse.Namespace) -> Command
     return await _apply_changes(context, flags, await _select_app(context, flags, positional), changes | given)
 
 
-def _add_unset_arguments(parser: CommandParser) -> None:
-    _add_leading_app(parser)
-    parser.add_argument("names", nargs="+", metavar="NAME", help="variable to remove")
-    add_deploy_wait_flags(parser, is_app=True)
-
-
 @declare_command(
     "unset",
     "remove variables from all processes of an application, and update them",
-    _add_unset_arguments,
+    _add_leading_app,
+    argument("names", nargs="+", metavar="NAME", help="variable to remove"),
+    partial(add_deploy_wait_flags, is_app=True),
     usage="[APP] NAME…",
     aliases=("rm",),
 )
@@ -166,12 +158,13 @@ async def _apply_changes(context: Context, flags: argparse.Namespace, app: str, 
     return await deployment.report(app, context.output.print_to_stderr)
 
 
-def _add_list_arguments(parser: CommandParser) -> None:
-    add_app_argument(parser, positional=True)
-    add_json_flag(parser)
-
-
-@declare_command("ls", "list the variables that were set for an application", _add_list_arguments, aliases=("list",))
+@declare_command(
+    "ls",
+    "list the variables that were set for an application",
+    partial(add_app_argument, positional=True),
+    add_json_flag,
+    aliases=("list",),
+)
 async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
     app = await _select_app(context, flags, get_named_app(flags), is_read_only=True)
     variables, services = (
@@ -196,12 +189,12 @@ async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_to_stderr(f"warning: these processes have other variables until the next deploy: {names}")
 
 
-def _add_get_arguments(parser: CommandParser) -> None:
-    add_app_argument(parser, positional=True)
-    parser.add_argument("name", metavar="NAME", help="variable to print")
-
-
-@declare_command("get", "print the value of a variable", _add_get_arguments)
+@declare_command(
+    "get",
+    "print the value of a variable",
+    partial(add_app_argument, positional=True),
+    argument("name", metavar="NAME", help="variable to print"),
+)
 async def _print_variable(context: Context, flags: argparse.Namespace) -> None:
     app = await _select_app(context, flags, get_named_app(flags), is_read_only=True)
     if await context.get_role() is UserRole.VIEWER:

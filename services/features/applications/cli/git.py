@@ -6,11 +6,12 @@ import argparse
 import asyncio
 import os
 import sys
+from functools import partial
 from pathlib import Path
 
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, declare_command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_list_output_flags,
@@ -85,6 +86,7 @@ async def _find_follow(context: Context, flags: argparse.Namespace) -> tuple[mes
     return found.follows[0], found.output
 
 
+@declare_command("ls", "list followed branches", add_list_output_flags, aliases=("list",))
 async def _list(context: Context, flags: argparse.Namespace) -> None:
     follows, now = (await _fetch_follows(context)).follows, await fetch_cluster_time(context)
     length = None if context.output.is_exact else 7
@@ -92,14 +94,13 @@ async def _list(context: Context, flags: argparse.Namespace) -> None:
     show_list(context, flags, follows, HEADER, rows)
 
 
-def _add_app(parser: CommandParser) -> None:
-    add_app_argument(parser, positional=True)
+_APP_ARGUMENT = partial(add_app_argument, positional=True)
 
 
 @declare_command(
     "logs",
     "show the output of deployments",
-    _add_app,
+    _APP_ARGUMENT,
     boolean_flag("-f", "--follow", help="follow new lines until interrupted"),
 )
 async def _show_logs(context: Context, flags: argparse.Namespace) -> int | None:
@@ -126,7 +127,7 @@ async def _show_logs(context: Context, flags: argparse.Namespace) -> int | None:
         output = (await _fetch_follows(context, status.app)).output
 
 
-@declare_command("retry", "deploy the branch's current commit again", _add_app)
+@declare_command("retry", "deploy the branch's current commit again", _APP_ARGUMENT)
 async def _retry(context: Context, flags: argparse.Namespace) -> None:
     status, _ = await _find_follow(context, flags)
     await send_write(context.client, messages.RETRY_BRANCH, messages.RetryFollowRequest(stack=status.app))
@@ -136,7 +137,7 @@ async def _retry(context: Context, flags: argparse.Namespace) -> None:
 @declare_command(
     "unfollow",
     "stop deploying a branch",
-    _add_app,
+    _APP_ARGUMENT,
     boolean_flag("--force", help="also stop the follower's release, which can leave it partly applied"),
 )
 async def _unfollow(context: Context, flags: argparse.Namespace) -> None:
@@ -174,7 +175,7 @@ async def _serve(context: Context, flags: argparse.Namespace) -> None:
 
 COMMANDS = (
     _follow,
-    Command(name="ls", summary="list followed branches", arguments=add_list_output_flags, run=_list, aliases=("list",)),
+    _list,
     _show_logs,
     _retry,
     _unfollow,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
-from swarmbus.cli.framework.parser import CommandParser, UsageError, argument
+from swarmbus.cli.framework.parser import UsageError, argument, ignored_flags
 from swarmbus.features.dashboard_access.core.service import HTTPS_PORT, Site, parse_host
 from swarmbus.features.dashboard_access.workflows.publish import publish_dashboard, require_admin, unpublish_dashboard
 from swarmbus.kit.errors import InvalidArgument
@@ -18,30 +18,26 @@ from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.runtime.text_files import read_input_line
 
 
-def _add_publish_arguments(parser: CommandParser) -> None:
-    parser.add_argument("host", metavar="HOST", help="DNS name that points to managers only, and that no service uses")
-    parser.add_argument(
+@declare_command(
+    "publish",
+    "serve the dashboard at https://HOST, with an automatic certificate",
+    argument("host", metavar="HOST", help="DNS name that points to managers only, and that no service uses"),
+    argument(
         "--acme-contact",
         metavar="EMAIL",
         help="contact address, if the cluster has no ACME server yet; by setting it, you agree to the server's terms "
         "of service",
-    )
-    parser.add_argument(
+    ),
+    argument(
         "--acme-directory", metavar="URL", help="ACME server, if the cluster has none yet (default: Let's Encrypt)"
-    )
-    parser.add_argument(
-        "--certificate", metavar="SECRET", help="secret with your own certificate chain and key, instead of ACME"
-    )
-    parser.add_argument("--port", type=int, default=HTTPS_PORT, metavar="PORT", help="HTTPS port (default 443)")
-    parser.add_argument(
+    ),
+    argument("--certificate", metavar="SECRET", help="secret with your own certificate chain and key, instead of ACME"),
+    argument("--port", type=int, default=HTTPS_PORT, metavar="PORT", help="HTTPS port (default 443)"),
+    argument(
         "--allow-catch-all", action="store_true", help="publish even if a service's catch-all route could serve HOST"
-    )
-    parser.add_argument("--timeout", default="2m", metavar="DURATION", help="stop waiting after this time (default 2m)")
-    parser.declare_ignored("--acme-contact", "--acme-directory", with_flag="--certificate")
-
-
-@declare_command(
-    "publish", "serve the dashboard at https://HOST, with an automatic certificate", _add_publish_arguments
+    ),
+    argument("--timeout", default="2m", metavar="DURATION", help="stop waiting after this time (default 2m)"),
+    ignored_flags("--acme-contact", "--acme-directory", with_flag="--certificate"),
 )
 async def _publish(context: Context, flags: argparse.Namespace) -> None:
     if not 0 < flags.port <= PORT_MAX:

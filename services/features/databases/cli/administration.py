@@ -14,7 +14,9 @@ from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_json_flag,
+    argument,
     boolean_flag,
+    conflicting_flags,
 )
 from swarmbus.features.databases.records import APP_ROLE
 from swarmbus.features.databases.task_contract import Program
@@ -46,15 +48,13 @@ async def _rotate(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_to_stderr(f"the old password no longer works: `{command}` prints the new one")
 
 
-def _add_sessions_arguments(parser: CommandParser) -> None:
-    add_name_argument(parser)
-    parser.add_argument("--end", metavar="ID", help="close this session, and roll back its transaction")
-    add_json_flag(parser)
-    parser.declare_conflict("--end", "--json")
-
-
 @declare_command(
-    "sessions", "list a database's sessions and the locks that they wait for, or end one", _add_sessions_arguments
+    "sessions",
+    "list a database's sessions and the locks that they wait for, or end one",
+    add_name_argument,
+    argument("--end", metavar="ID", help="close this session, and roll back its transaction"),
+    add_json_flag,
+    conflicting_flags("--end", "--json"),
 )
 async def _show_sessions(context: Context, flags: argparse.Namespace) -> None:
     if flags.end is None:

@@ -12,10 +12,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, declare_command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.error_mapping import exit_code_for_error
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.framework.parser import CommandParser, argument
 from swarmbus.features.databases.core.variable_templates import parse_templates
 from swarmbus.kit.errors import SwarmError
 
@@ -29,17 +29,6 @@ def _add_detach_arguments(parser: CommandParser) -> None:
     parser.add_argument("database", metavar="DATABASE", help="name of the database")
     parser.add_argument("app", metavar="APP", help="name of an application, a stack, or one service")
     add_deploy_wait_flags(parser, is_app=True)
-
-
-def _add_attach_arguments(parser: CommandParser) -> None:
-    _add_detach_arguments(parser)
-    parser.add_argument(
-        "--as",
-        dest="prefix",
-        metavar="PREFIX",
-        help="set PREFIX_URL (default: DATABASE or REDIS, or the database's name if another database has that prefix)",
-    )
-    add_env_flag(parser)
 
 
 def add_env_flag(parser: CommandParser) -> None:
@@ -83,6 +72,19 @@ async def attach_new_database(context: Context, name: str, app: str, env: Sequen
     return next(map(exit_code_for_error, deployment.failures.values()), CommandExitCode.OK)
 
 
+@declare_command(
+    "attach",
+    "give an application the URL and the password of a database",
+    _add_detach_arguments,
+    argument(
+        "--as",
+        dest="prefix",
+        metavar="PREFIX",
+        help="set PREFIX_URL (default: DATABASE or REDIS, or the database's name if another database has that prefix)",
+    ),
+    add_env_flag,
+    preferred="`swarmctl deploy --setup` or a stack file's `x-database`",
+)
 async def _attach(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.features.databases.core.declarations import parse_prefix  # noqa: PLC0415 - see the module's docstring
     from swarmbus.features.databases.workflows.attachments import attach_database  # noqa: PLC0415 - see the module's docstring
@@ -114,12 +116,6 @@ async def _release(
 
 
 COMMANDS = (
-    Command(
-        name="attach",
-        summary="give an application the URL and the password of a database",
-        preferred="`swarmctl deploy --setup` or a stack file's `x-database`",
-        arguments=_add_attach_arguments,
-        run=_attach,
-    ),
+    _attach,
     _detach,
 )

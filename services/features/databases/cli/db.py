@@ -23,6 +23,7 @@ from swarmbus.cli.framework.parser import (
     add_repeatable_flag,
     argument,
     boolean_flag,
+    conflicting_flags,
 )
 from swarmbus.cli.subcommands.exec import get_command_exit_code, parse_command_env
 from swarmbus.features.databases.cli import administration, attach, engines, output, recipe, recovery, task
@@ -266,13 +267,14 @@ async def _finish(
     context.output.print_line(database.name)
 
 
-def _add_list_arguments(parser: CommandParser) -> None:
-    add_json_flag(parser)
-    add_boolean_flag(parser, "-q", "--quiet", help="print only names")
-    parser.declare_conflict("--json", "--quiet")
-
-
-@declare_command("ls", "list databases and the periods that can be restored", _add_list_arguments, aliases=("list",))
+@declare_command(
+    "ls",
+    "list databases and the periods that can be restored",
+    add_json_flag,
+    boolean_flag("-q", "--quiet", help="print only names"),
+    conflicting_flags("--json", "--quiet"),
+    aliases=("list",),
+)
 async def _list_databases(context: Context, flags: argparse.Namespace) -> None:
     statuses = await fetch_statuses(context)
     if flags.json:

@@ -7,13 +7,9 @@ import os
 import sys
 from typing import Final
 
-from swarmbus.cli.framework.command_registry import Command, TrailingArgumentsMode
+from swarmbus.cli.framework.command_registry import TrailingArgumentsMode, declare_command
 from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE, SETTINGS_VARIABLE
 from swarmbus.kit.errors import FailedPrecondition
-
-
-async def _reject(*_: object) -> None:
-    raise FailedPrecondition("this command runs only inside a database's task")
 
 
 def _run_program(flags: argparse.Namespace) -> None:
@@ -25,15 +21,17 @@ def _run_program(flags: argparse.Namespace) -> None:
     os.execv(sys.executable, (sys.executable, "-P", "-m", module, *flags.words, *(flags.dashed or ())))  # noqa: S606 - no shell is needed
 
 
-COMMANDS: Final = (
-    Command(
-        name="task",
-        summary="run a program of a database's task",
-        replace_process=_run_program,
-        run=_reject,
-        tail=TrailingArgumentsMode.ARGUMENTS,
-        usage="PROGRAM [ARG...]",
-        needs_node=False,
-        is_internal=True,
-    ),
+@declare_command(
+    "task",
+    "run a program of a database's task",
+    replace_process=_run_program,
+    tail=TrailingArgumentsMode.ARGUMENTS,
+    usage="PROGRAM [ARG...]",
+    needs_node=False,
+    is_internal=True,
 )
+async def _reject(*_: object) -> None:
+    raise FailedPrecondition("this command runs only inside a database's task")
+
+
+COMMANDS: Final = (_reject,)

@@ -11,10 +11,11 @@ from swarmbus.cli.formatting.output import TableCell, TextStyle, replace_control
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
-    CommandParser,
-    add_boolean_flag,
     add_json_flag,
-    add_repeatable_flag,
+    argument,
+    boolean_flag,
+    ignored_flags,
+    repeatable_flag,
 )
 from swarmbus.features.recovery.messages import BackedUpItem, BackupGap, BackupReport
 from swarmbus.features.recovery.records import Mode
@@ -31,26 +32,25 @@ _HEADLINES: Final[dict[str, str]] = {
 }
 
 
-def _add_enable_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
+@declare_command(
+    "enable",
+    "back up the whole cluster continuously, and write its recovery kit",
+    argument(
         "destination",
         nargs="?",
         metavar="DESTINATION",
         help="s3://HOST/BUCKET or sftp://USER@HOST/DIRECTORY (default: the current destination)",
-    )
-    parser.add_argument("--kit", required=True, metavar="FILE", help="write the recovery kit to this file")
-    add_repeatable_flag(
-        parser,
+    ),
+    argument("--kit", required=True, metavar="FILE", help="write the recovery kit to this file"),
+    repeatable_flag(
         "--backup-secret",
         metavar="VARIABLE=SECRET",
         help="pass a secret as a credential for the destination, such as AWS_ACCESS_KEY_ID=s3-id (repeatable)",
-    )
-    add_boolean_flag(parser, "-d", "--detach", help="don't wait for the first complete copy")
-    parser.add_argument("--timeout", metavar="DURATION", help="maximum time to wait for the first copy (default: none)")
-    parser.declare_ignored("--timeout", with_flag="--detach")
-
-
-@declare_command("enable", "back up the whole cluster continuously, and write its recovery kit", _add_enable_arguments)
+    ),
+    boolean_flag("-d", "--detach", help="don't wait for the first complete copy"),
+    argument("--timeout", metavar="DURATION", help="maximum time to wait for the first copy (default: none)"),
+    ignored_flags("--timeout", with_flag="--detach"),
+)
 async def _enable(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.recovery.workflows import enable  # noqa: PLC0415 - slow to import
 

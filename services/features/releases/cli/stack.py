@@ -26,6 +26,7 @@ from swarmbus.cli.framework.parser import (
     add_repeatable_flag,
     argument,
     boolean_flag,
+    ignored_flags,
 )
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
@@ -259,14 +260,13 @@ async def _show_stack_plan(context: Context, flags: argparse.Namespace) -> Comma
     )
 
 
-def _add_config_arguments(parser: CommandParser) -> None:
-    _add_compose_file_arguments(parser)
-    add_boolean_flag(parser, "--skip-interpolation", help="don't interpolate variables")
-    parser.declare_ignored("--env-file", "--allow-unset-variables", with_flag="--skip-interpolation")
-
-
 @declare_command(
-    "config", "print the merged stack files with variables interpolated", _add_config_arguments, needs_node=False
+    "config",
+    "print the merged stack files with variables interpolated",
+    _add_compose_file_arguments,
+    boolean_flag("--skip-interpolation", help="don't interpolate variables"),
+    ignored_flags("--env-file", "--allow-unset-variables", with_flag="--skip-interpolation"),
+    needs_node=False,
 )
 async def _print_merged_stack_file(context: Context, flags: argparse.Namespace) -> None:
     options = _build_environment_options(flags)

@@ -6,7 +6,7 @@ import argparse
 
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, declare_command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
@@ -139,18 +139,18 @@ async def _print_backup_key(context: Context, _: argparse.Namespace) -> None:
     context.output.print_line(await read_encryption_key(context))
 
 
-def _add_job_flag(parser: CommandParser) -> None:
-    parser.add_argument(
-        "--from", dest="place", metavar="LOCATION", help=f"use the job with this destination; {_CLUSTER_HINT}"
-    )
+_JOB_FLAG = argument(
+    "--from", dest="place", metavar="LOCATION", help=f"use the job with this destination; {_CLUSTER_HINT}"
+)
 
 
-def _add_list_backups_arguments(parser: CommandParser) -> None:
-    parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
-    _add_job_flag(parser)
-    add_list_output_flags(parser)
-
-
+@declare_command(
+    "backups",
+    "list the backups of a volume",
+    argument("volume", metavar="VOLUME", help="name of the volume"),
+    _JOB_FLAG,
+    add_list_output_flags,
+)
 async def _list_backups(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.volume_backups.system_tasks import is_cluster_job  # noqa: PLC0415 - slow to import
     from swarmbus.features.volume_backups.workflows.backup import find_backup_problem, get_backup_job  # noqa: PLC0415 - slow to import
@@ -246,7 +246,7 @@ async def _restore_volume(context: Context, flags: argparse.Namespace) -> None:
         "--check", metavar="COMMAND", help="run this command in the task; the test passes if it exits with code 0"
     ),
     argument("--at", metavar="TIME", help=AT_HELP),
-    _add_job_flag,
+    _JOB_FLAG,
     argument("--service", metavar="SERVICE", help="service to start, if several mount the volume"),
     argument(
         "--timeout",
@@ -276,9 +276,7 @@ async def _test_volume_restore(context: Context, flags: argparse.Namespace) -> N
 COMMANDS = (
     _back_up_volume,
     _print_backup_key,
-    Command(
-        name="backups", summary="list the backups of a volume", arguments=_add_list_backups_arguments, run=_list_backups
-    ),
+    _list_backups,
     _restore_volume,
     _test_volume_restore,
     *job_commands.COMMANDS,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator
+from functools import partial
 
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.formatting.output import replace_control_chars
@@ -14,6 +15,7 @@ from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
     add_format_flags,
+    argument,
 )
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.core.domain_names import parse_domain
@@ -83,14 +85,12 @@ def _list_warnings(domain: DomainStatus, *, is_new: bool) -> Iterator[str]:
         yield f"  hint: it needs this DNS record: {domain.record}"
 
 
-def _add_maintenance_arguments(parser: CommandParser) -> None:
-    parser.add_argument("mode", nargs="?", choices=("on", "off"), metavar="on|off", help="new mode (default: print it)")
-    add_app_argument(parser, positional=True)
-    add_deploy_wait_flags(parser, is_app=True)
-
-
 @declare_command(
-    "maintenance", "respond to an application's visitors with status 503, or stop that", _add_maintenance_arguments
+    "maintenance",
+    "respond to an application's visitors with status 503, or stop that",
+    argument("mode", nargs="?", choices=("on", "off"), metavar="on|off", help="new mode (default: print it)"),
+    partial(add_app_argument, positional=True),
+    partial(add_deploy_wait_flags, is_app=True),
 )
 async def _run_maintenance(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     app, output = await resolve_app(context, flags, is_read_only=flags.mode is None), context.output

@@ -6,8 +6,8 @@ import argparse
 
 from swarmbus.cli.formatting.listing import show_list
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
-from swarmbus.cli.framework.parser import CommandParser, UsageError, add_list_output_flags
+from swarmbus.cli.framework.command_registry import declare_command
+from swarmbus.cli.framework.parser import UsageError, add_list_output_flags, argument
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.data.restore import restore_files
 from swarmbus.features.applications.workflows.data.written_files import TaskFiles, fetch_files
@@ -19,26 +19,27 @@ from swarmbus.operations.stacks import list_app_processes
 HEADER = ("ID", "SERVICE", "NODE", "STATUS", "BYTES", "PATHS")
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
+@declare_command(
+    "files",
+    "list or restore the files that an application wrote outside its volumes",
+    argument(
         "action",
         nargs="?",
         choices=("ls", "restore"),
         default="ls",
         metavar="ls|restore",
         help="operation (default ls)",
-    )
-    parser.add_argument(
+    ),
+    argument(
         "ids",
         nargs="*",
         metavar="ID",
         help="restore these versions of the files (default: the largest version of each file)",
-    )
-    parser.add_argument("--force", action="store_true", help="restore the files despite the risk that an error names")
-    add_app_argument(parser)
-    add_list_output_flags(parser)
-
-
+    ),
+    argument("--force", action="store_true", help="restore the files despite the risk that an error names"),
+    add_app_argument,
+    add_list_output_flags,
+)
 async def _run(context: Context, flags: argparse.Namespace) -> None:
     if flags.action == "ls" and flags.ids:
         raise UsageError(f"unexpected argument {flags.ids[0]!r}", "to name the application, use --app")
@@ -74,11 +75,4 @@ def _format_status(found: TaskFiles) -> str:
     return f"kept until {format_timestamp(files.expires_at)}" if files.is_restorable else "deleted"
 
 
-COMMANDS = (
-    Command(
-        name="files",
-        summary="list or restore the files that an application wrote outside its volumes",
-        arguments=_add_arguments,
-        run=_run,
-    ),
-)
+COMMANDS = (_run,)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import argparse
+from functools import partial
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command, declare_command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
-    CommandParser,
     UsageError,
-    add_repeatable_flag,
+    argument,
+    repeatable_flag,
 )
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
@@ -19,18 +20,18 @@ from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.operations.scaling import parse_service_size
 
 
-def _add_scale_arguments(parser: CommandParser) -> None:
-    parser.add_argument(
+@declare_command(
+    "scale",
+    "set the number of tasks of an application's processes",
+    argument(
         "sizes",
         nargs="+",
         metavar="PROCESS=REPLICAS",
         help="number of tasks, MIN..MAX to autoscale, or auto to resume autoscaling",
-    )
-    add_app_argument(parser)
-    add_deploy_wait_flags(parser, is_app=True)
-
-
-@declare_command("scale", "set the number of tasks of an application's processes", _add_scale_arguments)
+    ),
+    add_app_argument,
+    partial(add_deploy_wait_flags, is_app=True),
+)
 async def _scale(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     sizes = {}
     for entry in flags.sizes:
@@ -50,12 +51,13 @@ async def _scale(context: Context, flags: argparse.Namespace) -> CommandExitCode
     return await deployment.report(app, context.output.print_to_stderr)
 
 
-def _add_restart_arguments(parser: CommandParser) -> None:
-    add_app_argument(parser, positional=True)
-    add_repeatable_flag(parser, "--process", metavar="TYPE", help="restart only this process type, such as web")
-    add_deploy_wait_flags(parser, is_app=True)
-
-
+@declare_command(
+    "restart",
+    "restart an application with a rolling update",
+    partial(add_app_argument, positional=True),
+    repeatable_flag("--process", metavar="TYPE", help="restart only this process type, such as web"),
+    partial(add_deploy_wait_flags, is_app=True),
+)
 async def _restart(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     app = await resolve_app(context, flags)
     deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
@@ -64,11 +66,6 @@ async def _restart(context: Context, flags: argparse.Namespace) -> CommandExitCo
 
 
 COMMANDS = (
-    Command(
-        name="restart",
-        summary="restart an application with a rolling update",
-        arguments=_add_restart_arguments,
-        run=_restart,
-    ),
+    _restart,
     _scale,
 )

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import argparse
+from functools import partial
 
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.framework.command_registry import Command
+from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser, UsageError
+from swarmbus.cli.framework.parser import UsageError, argument
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
@@ -15,13 +16,14 @@ from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.features.releases.interface.stacks import report_rejection
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    add_app_argument(parser, positional=True)
-    parser.add_argument("target", nargs="?", metavar="TARGET", help="application that receives the build of APP")
-    parser.add_argument("--to", metavar="TARGET", help="application that receives the build")
-    add_deploy_wait_flags(parser, is_app=True)
-
-
+@declare_command(
+    "promote",
+    "release an application's build to another one, such as production",
+    partial(add_app_argument, positional=True),
+    argument("target", nargs="?", metavar="TARGET", help="application that receives the build of APP"),
+    argument("--to", metavar="TARGET", help="application that receives the build"),
+    partial(add_deploy_wait_flags, is_app=True),
+)
 async def _promote(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     if bool(flags.to) == bool(flags.target):
         raise UsageError(
@@ -34,11 +36,4 @@ async def _promote(context: Context, flags: argparse.Namespace) -> CommandExitCo
     return await deployment.report(target, context.output.print_to_stderr)
 
 
-COMMANDS = (
-    Command(
-        name="promote",
-        summary="release an application's build to another one, such as production",
-        arguments=_add_arguments,
-        run=_promote,
-    ),
-)
+COMMANDS = (_promote,)

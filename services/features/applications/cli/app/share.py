@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import argparse
+from functools import partial
 
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
-from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
 from swarmbus.features.releases.interface.deploying import DeployOptions
 from swarmbus.operations.admin_only import describe_operator_access
 
 
-def _add_arguments(parser: CommandParser) -> None:
-    add_app_argument(parser, positional=True)
-    add_deploy_wait_flags(parser, is_app=True)
-
-
-@declare_command("share", "let the stack's operators deploy and manage an application", _add_arguments)
+@declare_command(
+    "share",
+    "let the stack's operators deploy and manage an application",
+    partial(add_app_argument, positional=True),
+    partial(add_deploy_wait_flags, is_app=True),
+)
 async def _share_app(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     from swarmbus.features.applications.workflows.sharing import share_app  # noqa: PLC0415 - loads the leader's rules
 
