@@ -10,6 +10,7 @@ root.
 
 from __future__ import annotations
 
+import encodings.cp437  # noqa: F401 - zipfile loads this codec lazily, when the owner may be unable to read it
 import fcntl
 import hashlib
 import io
@@ -445,7 +446,7 @@ def replace_python(staging: Path, upload: bytes) -> None:
     before = find_site_packages(staging)
     with tempfile.TemporaryDirectory(dir=str(staging)) as scratch:
         if upload:
-            with tarfile.open(fileobj=io.BytesIO(upload)) as archive:
+            with tarfile.open(fileobj=io.BytesIO(upload), mode="r|gz") as archive:
                 archive.extraction_filter = getattr(tarfile, "data_filter", None)
                 archive.extractall(scratch)  # noqa: S202 - it comes from the cluster's administrator
         switch_python(staging, Path(scratch, "bin", "python3") if upload else Path(sys.executable))
