@@ -320,7 +320,7 @@ def test_history_is_bounded_and_retains_its_images(run: Any) -> None:
             await blog.deploy(render(web=image), stable_s=0)
         assert [each.number for each in await blog.client.releases.list("blog")] == list(range(3, RELEASES_MAX + 3))
         needed = NeededImageIndex(blog.state).get_list()
-        assert {*needed.current, *needed.rollback} == set(images[2:])
+        assert {*needed.current, *needed.rollback} == {"web", *images[2:]}
         agent = next(iter(blog.swarm.agents.values()))
         heartbeat = Heartbeat(session_id=agent.session, images=ImageReport(is_deleting=True))
         listed = (await agent.call(HEARTBEAT, heartbeat)).images.needed

@@ -21,8 +21,25 @@ from tests.support.paths import ROOT
 
 PROGRAM = ROOT / "tests/support/programs/public_surface.py"
 METRICS = "docs/reference/metrics.md"
-ANNOUNCED = {"swarmctl stack deploy --keep-order: removed", "swarmctl stack rollback --keep-order: removed"}
+ANNOUNCED = {
+    "swarmctl stack deploy --keep-order: removed",
+    "swarmctl stack rollback --keep-order: removed",
+    "BlockingVolumes.is_leader_older: removed",
+    "Volumes.is_leader_older: removed",
+    "DriverContext(): no parameter find_task_image",
+    "DriverContext.find_task_image: removed",
+    "LoginCheck(): no parameter outdated_nodes",
+    "LoginCheck.outdated_nodes: removed",
+    "LoginCheck: no JSON key outdated_nodes",
+    "LoginCheck: no wire field outdated_nodes",
+}
 """The deliberate breaks, each of which has an upgrade step in the changelog."""
+UNUSED = {
+    "Heartbeat: no wire field wants_retained_images",
+    "HeartbeatReply: no wire field retained_images",
+    "route POST /switchover: removed",
+}
+"""Differences that break nothing: the previous release never sends these fields, and that route is Patroni's."""
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +70,7 @@ def list_metrics(source: Path) -> set[tuple[str, str, str]]:
 
 
 def test_interfaces_of_released_version_still_exist(released: Path, current: Entry) -> None:
-    assert sorted(SurfaceComparison(describe(released), current).find_breaks() - ANNOUNCED) == []
+    assert sorted(SurfaceComparison(describe(released), current).find_breaks() - ANNOUNCED - UNUSED) == []
 
 
 def test_metrics_of_released_version_keep_their_types_and_labels(released: Path) -> None:
