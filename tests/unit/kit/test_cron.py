@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 from functools import cache
-from zoneinfo import ZoneInfo
+from unittest.mock import Mock
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import pytest
 
@@ -167,3 +168,8 @@ def test_finding_previous_cron_run_returns_latest_due_time_without_skipping_any(
         assert due is not None
         assert due > moment
         assert found is None or start < found <= moment
+
+
+def test_default_time_zone_needs_no_database(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zoneinfo.ZoneInfo", Mock(side_effect=ZoneInfoNotFoundError))
+    assert parse_cron("30 2 * * *").next_due_time(0, parse_zone("UTC")) == 2.5 * 3600
