@@ -44,9 +44,9 @@ def host(directory: Path) -> Iterator[MinimalRoot]:
 
 def install_in_home_of_root(host: MinimalRoot) -> Path:
     """Install Python as uv does, behind a link for its minor version."""
-    python, library = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib"))
-    script = 'mkdir -p 3.x.y/bin "3.x.y/lib/$2"; cp "$0" 3.x.y/bin; mount --bind "$1" "3.x.y/lib/$2"; ln -s 3.x.y 3.x'
-    host.run("sh", "-ec", script, python, library, library.name, cwd="/root")
+    python = Path(sys.executable).resolve()
+    script = 'mkdir -p 3.x.y/bin 3.x.y/lib; cp "$0" 3.x.y/bin; mount --bind "$1" 3.x.y/lib; ln -s 3.x.y 3.x'
+    host.run("sh", "-ec", script, python, Path(sysconfig.get_path("stdlib")).parent, cwd="/root")
     return host.install(ROOT_HOME / ".venvs/swarmbus", python=ROOT_HOME / "3.x/bin" / python.name)
 
 
