@@ -157,11 +157,11 @@ def repair(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def create_replacement(staging: Path) -> None:
-    """Create an environment that keeps the files of other Python versions, which running tasks may still import."""
+    """Create an environment that keeps the files of the former Python, which running tasks may still import."""
     home = install_dir()
     create_virtualenv(staging)
     directories = {each: staging / each.relative_to(home) for each in list_python_dirs(home)}
-    if any(each.name.startswith("python3.") and not each.exists() for each in directories.values()):
+    if any(each.name != COPY and not each.exists() for each in directories.values()):
         switch_python(staging, Path(sys.executable))
         for source, target in directories.items():
             if source.is_dir() and not target.exists():

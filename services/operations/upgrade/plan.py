@@ -59,6 +59,8 @@ class RunningNode(Struct, frozen=True, kw_only=True):
     compiled: frozenset[str] = frozenset()
     """The installed packages that only work with the installation's version of Python."""
     uses_system_packages: bool = False
+    runs_former_python: bool = False
+    """Whether the installation has moved to another Python since the node started."""
 
     @property
     def has_old_python(self) -> bool:

@@ -167,6 +167,8 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
             "compiled": list_compiled_packages(packages),
             "uses_system_packages": uses_system_packages(install_dir),
         }
+    copy = get_copy_dir(install_dir).name
+    runs_former_python = bool(pid) and copy != COPY and f"/{copy}/bin/" not in os.readlink(f"/proc/{pid}/exe")
     version = [*parse_version(packages.parent.name), 0, 0]
     unit, may_restart = find_systemd_unit(Path("/proc", str(pid))) if pid else (UNIT, True)
     return {
@@ -180,6 +182,7 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
         "home": str(install_dir.resolve()),
         "kind": detect_install_type(install_dir, package),
         **digests,
+        "runs_former_python": runs_former_python,
         "system": describe_platform(version[:2]),
         "host_python": sys.version_info[:2] if is_python_suitable() else [],
     }

@@ -12,8 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.operations.provision import remote_python
-from swarmbus.operations.provision.remote_python import find_python_to_copy, keep_python, read_manifest
+from swarmbus.operations.provision import remote_python, remote_repair
+from swarmbus.operations.provision.remote_python import (
+    find_python_to_copy,
+    find_site_packages,
+    keep_python,
+    read_manifest,
+    set_location,
+)
 
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 PROGRAM = "import bz2, ctypes, hashlib, lzma, pyexpat, sqlite3, ssl, sys, zlib; print(sys.prefix)"
@@ -62,3 +68,14 @@ def test_environment_keeps_its_python_when_copy_fails(venv: Path, monkeypatch: p
     assert "cannot copy the host's Python" in keep_python(venv)
     assert run(venv / "bin/python3", "-Ic", PROGRAM) == f"{venv}\n"
     assert not list(venv.glob("python*"))
+
+
+def test_repair_with_another_python_keeps_paths_of_former_one(venv: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert keep_python(venv) == ""
+    (module := find_site_packages(venv) / "lazy_module.py").touch()
+    monkeypatch.setattr(remote_repair, "install_dir", lambda: venv)
+    remote_repair.create_replacement(staging := venv.with_name("staging"))
+    set_location(staging, staging)
+    assert run(staging / "bin/python3", "-V") == run(sys.executable, "-V")
+    assert run(staging / "python/bin/python3", "-V") == run("/usr/bin/python3", "-V")
+    assert (staging / module.relative_to(venv)).exists()

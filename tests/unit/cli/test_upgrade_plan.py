@@ -212,6 +212,7 @@ def test_node_needs_upgrade_when_dependency_differs_in_same_release() -> None:
     for running, is_done in (
         (replace(same, held=code), True),
         (replace(same, held=code - {"cryptography"}), False),
+        (replace(same, held=code, runs_former_python=True), False),
         (replace(same, kind="deb"), True),
     ):
         fleet._hosts[NodeId("w1")] = RemoteHost("w1"), running
