@@ -321,8 +321,8 @@ class NodeUpgrader:
         if self._is_release_installed(running):
             self._report(f"{format_node_name(node)}: restarting")
         else:
-            place = running.home + self._describe_python(running)
-            self._report(f"{format_node_name(node)}: installing swarmbus in {place}, and restarting")
+            target = running.home + self._describe_python(running)
+            self._report(f"{format_node_name(node)}: installing swarmbus in {target}, and restarting")
             if upload := self._choose_upload(running):
                 python = upload.build_archive()
             held = frozenset[str]() if running.has_old_python else running.held

@@ -456,7 +456,7 @@ def replace_python(staging: Path, upload: bytes) -> None:
     packages = find_site_packages(staging)
     if packages == before:
         return
-    # The client has checked that the release replaces each compiled package, except for one that only 0.5.0 needs.
+    # The client has checked that the release replaces each compiled package, except for backports.zstd of 0.5.0.
     shutil.rmtree(str(packages))
     ignored = shutil.ignore_patterns("__pycache__", _EXTENSION, "backports_zstd-*")
     shutil.copytree(str(before), str(packages), symlinks=True, ignore=ignored)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -18,19 +17,17 @@ from tests.support.third_party.python_trees import INTERPRETER, uv_environment
 pytestmark = [
     pytest.mark.timeout(900),
     pytest.mark.skipif(MISSING != "" or not shutil.which("sudo"), reason=MISSING or "needs sudo"),
-    pytest.mark.skipif(not find_uv(), reason="needs uv"),
 ]
 FAILING = "#!/bin/sh\nexit 1\n"
-OTHER_VERSION = """#!/bin/sh
+DEBIAN = '#!/bin/sh\nexec /usr/bin/python3 "$@"\n'
+PRERELEASE = """#!/bin/sh
 code=$3; shift 3
-exec {python} -I -c "import collections, json, platform, subprocess, sys, tarfile, typing
-sys.hexversion = {hexversion}
-sys.version_info = collections.namedtuple('version', 'major minor micro releaselevel serial')(*{version})
+exec /run/python/bin/python3 -I -c "import collections, json, platform, subprocess, sys, tarfile, typing, zipfile
+sys.hexversion = 0x030F00C1
+sys.version_info = collections.namedtuple('version', 'major minor micro releaselevel serial')(3, 15, 0, 'candidate', 1)
 $code" "$@"
 """
 """Runs ``python3 FLAGS -c CODE`` with another version number."""
-PYTHON_39 = OTHER_VERSION.format(python=sys.executable, hexversion=0x030915F0, version=(3, 9, 21, "final", 0))
-PYTHON_RC = OTHER_VERSION.format(python=sys.executable, hexversion=0x030F00C1, version=(3, 15, 0, "candidate", 1))
 
 
 def create_host(tmp_path: Path, user: str, python: str) -> SshMachine:
@@ -50,9 +47,10 @@ def copy_programs(host: SshMachine) -> None:
 
 
 @pytest.mark.skipif(language_runtimes.MISSING != "", reason=language_runtimes.MISSING)
-def test_sudo_user_installs_upgrades_and_uninstalls_node_on_host_without_python(tmp_path: Path) -> None:
+@pytest.mark.parametrize("python", [FAILING, DEBIAN], ids=["none", "debian"])
+def test_sudo_user_installs_upgrades_and_uninstalls_node_on_host_without_python(tmp_path: Path, python: str) -> None:
     mirrored = language_runtimes.build_upload_environment(tmp_path)
-    with create_host(tmp_path, "ana", FAILING) as host:
+    with create_host(tmp_path, "ana", python) as host:
         copy_programs(host)
         options = ("--hostname", "m1", "--listen-remote-api", free_remote_api())
         output = host.swarmctl("init", "m1", "--", *options, variables=mirrored)
@@ -71,10 +69,10 @@ def test_sudo_user_installs_upgrades_and_uninstalls_node_on_host_without_python(
         assert host.run("ls /opt") == ""
 
 
-@pytest.mark.skipif(INTERPRETER is None, reason="needs a relocatable interpreter")
+@pytest.mark.skipif(INTERPRETER is None or not find_uv(), reason="needs uv and a relocatable interpreter")
 def test_init_uploads_python_without_tar_for_user_without_root_when_python_is_prerelease(tmp_path: Path) -> None:
-    uv = uv_environment(tmp_path)
-    with create_host(tmp_path, "bob", PYTHON_RC) as host:
+    uv = uv_environment(tmp_path) | {"SWARMBUS_PACKAGE_CACHE": str(tmp_path / "packages")}
+    with create_host(tmp_path, "bob", PRERELEASE) as host:
         copy_programs(host)
         as_root = (host.bin / "ssh", "root@m1", "mount --bind /dev/null $(command -v tar)")
         subprocess.run(as_root, check=True)
@@ -89,7 +87,7 @@ def test_init_changes_nothing_when_host_with_old_python_is_unsuitable_or_downloa
     offline = {"UV_PYTHON_INSTALL_DIR": str(tmp_path / "none"), "UV_OFFLINE": "1", "UV_CACHE_DIR": str(tmp_path / "uv")}
     offline |= dict.fromkeys(("SWARMBUS_PACKAGE_CACHE", "XDG_CACHE_HOME"), str(tmp_path / "cache"))
     offline["SWARMBUS_CONDA_MIRROR"] = "http://127.0.0.1:1"
-    with create_host(tmp_path, "ana", PYTHON_39) as host:
+    with create_host(tmp_path, "ana", DEBIAN) as host:
         copy_programs(host)
         taken = ("--listen-remote-api", f"127.0.0.1:{host.port}")
         assert "ports already in use" in host.swarmctl("init", "m1", "--", *taken, fails=True, variables=offline)
