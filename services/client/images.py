@@ -7,8 +7,8 @@ from msgspec.structs import replace
 from swarmbus.client.connection import ControlConnection
 from swarmbus.kit.messages.images import OPEN_STACK_STORE, RESOLVE, RegistryImage, ResolveImage, StackStore
 from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.specs import Platform, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax.image_names import is_immutable_reference, with_digest
 
 _NODE_ARCHITECTURES = {"386": "i686", "arm": ""}
@@ -49,7 +49,7 @@ class Images:
         container = spec.task.container
         if not container.image or is_immutable_reference(container.image):
             return spec
-        stack = spec.annotations.labels.get(STACK_LABEL, "")
+        stack = get_spec_stack(spec)
         return with_resolved_image(spec, await self.resolve(container.image, container.registry_auth, stack=stack))
 
 

@@ -9,13 +9,13 @@ from contextlib import suppress
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest, ExposedVolume
 from swarmbus.kit.messages.quotas import PlannedService
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_spec_stack
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY, AdminOnly
 from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import list_volume_sources
 from swarmbus.operations.context import Context
 
@@ -64,7 +64,7 @@ async def fetch_exposed_volumes(
 ) -> list[ExposedVolume]:
     if not list_volume_sources(spec.task) or not await context.is_admin():
         return []
-    stack, name = (old or spec).annotations.labels.get(STACK_LABEL, ""), spec.annotations.name
+    stack, name = get_spec_stack(old or spec), spec.annotations.name
     request = CheckDeploymentRequest(stack=stack, services=(PlannedService(name=name, spec=spec),))
     with suppress(SwarmError):  # The write reports its own errors.
         return list((await context.client.services.check_deployment(request)).exposed_volumes or ())

@@ -18,7 +18,7 @@ from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, Not
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.attachment_keys import is_variable_key
 from swarmbus.kit.model.attachments import AttachmentRequest, parse_requests
-from swarmbus.kit.model.objects import Config
+from swarmbus.kit.model.objects import Config, get_spec_stack
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY, AdminOnly
 from swarmbus.kit.model.security.app_sharing import format_share_command, is_unconfined
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
@@ -67,7 +67,7 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminO
     """Return a process's spec with the variables. Raises PermissionDenied if it must not receive one of them."""
     unapproved = variables.unapproved & variables.environment.keys()
     if unapproved and (privilege := admin_only.describe(spec)):
-        app, names = spec.annotations.labels.get(STACK_LABEL, ""), ", ".join(sorted(unapproved))
+        app, names = get_spec_stack(spec), ", ".join(sorted(unapproved))
         error = PermissionDenied(
             f"service {spec.annotations.name} {privilege}, so it can receive only variables that an "
             f"admin set, unlike {names}"
@@ -93,7 +93,7 @@ def add_settings(specs: Sequence[ServiceSpec], variables: AppVariables, admin_on
     routed = with_domains(site, settings.domains, maintenance=settings.maintenance)
     unapproved = sorted(filter(None, map(describe_routing_entry, variables.unapproved)))
     if unapproved and routed != site and (privilege := admin_only.describe(site)):
-        app = site.annotations.labels.get(STACK_LABEL, "")
+        app = get_spec_stack(site)
         raise PermissionDenied(
             f"service {site.annotations.name} {privilege}, so only an admin can set its {', '.join(unapproved)}",
             hint=f"as an admin, review `swarmctl app info {app}`, and then repeat or revert that change",

@@ -12,9 +12,9 @@ from typing import Final
 
 from swarmbus.kit.messages.logs import RemovedLogSearch
 from swarmbus.kit.model.ids import ServiceId, TaskId
-from swarmbus.kit.model.objects import SpecVersion, Task
+from swarmbus.kit.model.objects import SpecVersion, Task, get_spec_stack
 from swarmbus.kit.model.objects_part import get_data_store_name
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.value import Value
 
 SEGMENTS_MAX: Final = 20_000
@@ -57,7 +57,7 @@ def describe_log_source(task: Task, spec: SpecVersion, *, has_changed_stack: boo
         service_id=task.service_id,
         service_name=spec.annotations.name,
         slot=task.slot,
-        stack="" if has_changed_stack else spec.annotations.labels.get(STACK_LABEL, ""),
+        stack="" if has_changed_stack else get_spec_stack(spec),
         is_private=bool(get_data_store_name(spec.annotations)),
     )
 

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
-from types import MappingProxyType
 
 import msgspec
 
@@ -236,7 +235,7 @@ def build_bundle(
     *,
     secrets: tuple[Secret, ...] = (),
     configs: tuple[Config, ...] = (),
-    volume_paths: Mapping[str, str] = MappingProxyType({}),
+    volume_paths: Mapping[str, str] = frozendict(),
     networks: tuple[Network, ...] = (),
     partial: bool = False,
 ) -> TaskBundle:

@@ -14,7 +14,6 @@ that needs one before then waits (``MissingDependency``).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from types import MappingProxyType
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -166,7 +165,7 @@ class AssignmentTracker:
         node: NodeFacts,
         *,
         volume_path: Callable[[VolumeId], str] = lambda _: "",
-        provided: Mapping[str, bytes] = MappingProxyType({}),
+        provided: Mapping[str, bytes] = frozendict(),
         partial: bool = False,
     ) -> TaskBundle:
         """Build a task's bundle.

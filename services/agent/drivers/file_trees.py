@@ -20,7 +20,7 @@ from swarmbus.kit.portable import SEEK_DATA, SEEK_HOLE
 from swarmbus.kit.runtime.files import sync_file_system
 
 DEPTH_MAX: Final = 64
-_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 _CHUNK_BYTES: Final = 1 << 20
 _RESERVED_BYTES: Final = 64 << 20
 """A copy leaves this much free, because Raft exits if the disk is full."""
@@ -45,7 +45,7 @@ def open_directory(
     names = [each for each in path.split("/") if each]
     if ".." in names:
         raise OSError(errno.EINVAL, "the path leaves its directory", path)
-    current = os.dup(top) if isinstance(top, int) else os.open(top, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    current = os.dup(top) if isinstance(top, int) else os.open(top, os.O_RDONLY | os.O_DIRECTORY)
     try:
         for name in names:
             if is_new := creates and find_status(current, name) is None:
@@ -84,7 +84,7 @@ def create_file(directory: int, name: str, size_bytes: int, mode: int, owner: Us
     disk = os.fstatvfs(directory)
     if disk.f_bavail * disk.f_frsize < size_bytes + _RESERVED_BYTES:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    descriptor = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=directory)
+    descriptor = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory)
     try:
         with open(descriptor, "wb") as file:
             os.fchmod(descriptor, mode & 0o777)

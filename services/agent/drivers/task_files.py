@@ -119,9 +119,7 @@ class TaskFileStore(Struct, frozen=True, kw_only=True):
         for file in wanted:
             _write_task_file(top / file.name, file.payload.target, file.data)
         if environment:
-            descriptor = os.open(
-                self.get_env_file_path(task_id), os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600
-            )
+            descriptor = os.open(self.get_env_file_path(task_id), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             with os.fdopen(descriptor, "wb") as written:
                 written.write(environment)
 
@@ -214,7 +212,7 @@ def _write_task_file(path: Path, target: FileTarget, data: bytes) -> None:
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     if not (target.uid.isdecimal() and target.gid.isdecimal()):
         raise Rejected(f"file {target.name!r}: its owner must be numeric, not {target.uid}:{target.gid}")
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         file.write(data)
         if os.geteuid() == 0:

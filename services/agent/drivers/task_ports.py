@@ -19,6 +19,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.runtime.host.local_address import get_socket_family
 
 FIRST_PORT: Final = 20000
 LAST_PORT: Final = 29999
@@ -87,7 +88,7 @@ class PortRange:
 
 def _can_bind(addr: str, number: int, protocol: Protocol) -> bool:
     kind = socket.SOCK_DGRAM if protocol is Protocol.UDP else socket.SOCK_STREAM
-    family = socket.AF_INET6 if ":" in addr else socket.AF_INET
+    family = get_socket_family(addr)
     with socket.socket(family, kind) as probe, contextlib.suppress(OSError):
         if kind == socket.SOCK_STREAM:
             # Set SO_REUSEADDR as nearly all servers do, so that a connection in TIME_WAIT doesn't make the port appear

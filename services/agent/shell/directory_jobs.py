@@ -106,7 +106,7 @@ def _list_entry_names_batch(directory_fd: int) -> list[str]:
 @contextmanager
 def _force_open_directory(name: str, directory_fd: int | None = None) -> Iterator[int]:
     """Open a directory, even if its owner has removed their own permissions."""
-    flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+    flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
     try:
         descriptor = os.open(name, flags, dir_fd=directory_fd)
     except PermissionError:

@@ -30,8 +30,8 @@ from swarmbus.agent.drivers.api import SupportsForeignMounts
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.taskd.processes import all_pids, read_proc_stat
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX, STACK_LABEL
+from swarmbus.kit.model.objects import Node, get_spec_stack
+from swarmbus.kit.model.stacks import MIGRATED_LABEL_PREFIX
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_status_reason
@@ -80,7 +80,7 @@ class ForeignWriterDetector:
 
     async def _find_migrated(self, entry: ManagedTask, listings: _Listings) -> VolumeWait | None:
         """Return the wait for a migrated stack or service that writes to a task's data from Docker Swarm, or None."""
-        stack = entry.spec.annotations.labels.get(STACK_LABEL, "")
+        stack = get_spec_stack(entry.spec)
         own = self._migrated_stacks & {stack}
         is_container = entry.spec.task.driver == "docker"
         counts_paths = bool(own) or is_container

@@ -15,9 +15,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 
-import msgspec
 from cryptography import x509
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, get_acme_hosts_by_secret, is_tls
 from swarmbus.kit.model.objects import CertificateOrder, Secret
@@ -38,7 +38,6 @@ RENEWAL_FRACTION = 1 / 3
 """The fraction of a certificate's lifetime that remains when it is renewed."""
 CONCURRENT_ORDERS_MAX = 20
 """Maximum number of orders that are processed concurrently. The others wait."""
-_replace = msgspec.structs.replace
 
 
 class CertificateOrderPlan(Struct, frozen=True, kw_only=True):
@@ -80,9 +79,7 @@ def plan_orders(view: StoreView, now: float) -> CertificateOrderPlan:
         due = _select_orders_that_fit(due, known, available_bytes)
     due = due[:CONCURRENT_ORDERS_MAX]
     if any(not order.ways for order in due):
-        due = [
-            order if order.ways else _replace(order, ways=select_challenge_types(view, order.names)) for order in due
-        ]
+        due = [order if order.ways else replace(order, ways=select_challenge_types(view, order.names)) for order in due]
     return CertificateOrderPlan(
         remembered=tuple(order for order in orders if order in cluster.certificate_orders),
         due=tuple(order for order in due if order.ways),

@@ -11,8 +11,8 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import assert_never
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmbus.ca.core.certificate_orders import compute_certificate_renewal_time
 from swarmbus.kit.model.backoff import back_off_s
@@ -39,7 +39,6 @@ CHALLENGE_PATH = "/.well-known/acme-challenge/"
 RECORD = "_acme-challenge."
 """The prefix of the DNS TXT record that proves control of a host name."""
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")
-_replace = msgspec.structs.replace
 
 
 class AcmeChallenge(Struct, frozen=True, kw_only=True):
@@ -219,7 +218,7 @@ def retry_all_names(order: CertificateOrder, wanted: tuple[str, ...], now: float
     """
     if set(order.names) >= set(wanted):
         return None
-    return restart_order(_replace(order, names=wanted, ways=()), order.problem, now)
+    return restart_order(replace(order, names=wanted, ways=()), order.problem, now)
 
 
 def postpone_order(
@@ -228,7 +227,7 @@ def postpone_order(
     """Return the same order, postponed with a backoff."""
     silences = order.silences + 1
     delay_s = back_off_s(silences, first_s=UNREACHABLE_RETRY_S, max_s=UNREACHABLE_RETRY_MAX_S)
-    return _replace(order, silences=silences, problem=problem, not_before=now + max(delay_s, retry_after_s))
+    return replace(order, silences=silences, problem=problem, not_before=now + max(delay_s, retry_after_s))
 
 
 def upsert_order(orders: tuple[CertificateOrder, ...], order: CertificateOrder) -> tuple[CertificateOrder, ...]:

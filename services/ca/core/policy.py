@@ -6,7 +6,7 @@ claims about its identity or role.
 
 from __future__ import annotations
 
-import msgspec
+from msgspec.structs import replace
 
 from swarmbus.ca.core.issuance import node_of_key
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
@@ -21,7 +21,6 @@ from swarmbus.kit.state.view import StoreView
 CERTIFICATE_VALIDITY_MIN_S = 3600.0
 PUBLIC_KEY_BYTES = 32
 _NEW_TOKEN = "create a new one with `swarmctl cluster update --rotate-join-token`"
-_replace = msgspec.structs.replace
 TLS_VALIDITY_S = 24 * 3600.0
 WORKERS_MAX = 5000
 """The number of workers that aren't down. Managers don't count, so that a full cluster can replace one."""
@@ -67,9 +66,9 @@ def consume_join_token_use(cluster: Cluster, role: Role, now: float) -> Cluster 
         return None
     if limits.uses_left <= 0:
         raise InvalidArgument.at("token", "this join token has reached its usage limit", hint=_NEW_TOKEN)
-    fewer = _replace(limits, uses_left=limits.uses_left - 1)
-    tokens_left = _replace(join_tokens, **{f"{role.value}_limits": fewer})
-    return _replace(cluster, root_ca=_replace(cluster.root_ca, join_tokens=tokens_left))
+    fewer = replace(limits, uses_left=limits.uses_left - 1)
+    tokens_left = replace(join_tokens, **{f"{role.value}_limits": fewer})
+    return replace(cluster, root_ca=replace(cluster.root_ca, join_tokens=tokens_left))
 
 
 def get_public_key_to_certify(cluster: Cluster, public_key: bytes) -> bytes:

@@ -13,8 +13,8 @@ Invariants:
 
 from __future__ import annotations
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.kit.model.objects import Cluster, Node, RootCa, RootRotation
@@ -26,8 +26,6 @@ from swarmbus.kit.state.view import StoreView
 BATCH_MAX = 30
 """Maximum number of nodes in one batch of renewal requests."""
 RENEWAL_REQUESTED_STATES = frozenset({IssuanceState.ROTATE, IssuanceState.PENDING, IssuanceState.RENEW})
-
-_replace = msgspec.structs.replace
 
 
 class StartRotation(Struct, frozen=True, kw_only=True):
@@ -109,7 +107,7 @@ def plan_rotation_start(cluster: Cluster, root: RootCaMaterial, cross_signed: by
 
 def plan_rotation_key_swap(cluster: Cluster, key: bytes) -> tuple[Op, ...]:
     assert cluster.root_ca.rotation is not None, "there is a rotation whose key is swapped"
-    return _plan_root_ca_update(cluster, rotation=_replace(cluster.root_ca.rotation, ca_key=key, intermediates=b""))
+    return _plan_root_ca_update(cluster, rotation=replace(cluster.root_ca.rotation, ca_key=key, intermediates=b""))
 
 
 def plan_rotation_abort(cluster: Cluster) -> tuple[Op, ...]:
@@ -138,7 +136,7 @@ def plan_next_renewal_batch(view: StoreView, issuer: bytes) -> tuple[Op, ...]:
         if node.certificate.state not in RENEWAL_REQUESTED_STATES
     ]
     return tuple(
-        build_update_op(_replace(node, certificate=_replace(node.certificate, state=IssuanceState.ROTATE)))
+        build_update_op(replace(node, certificate=replace(node.certificate, state=IssuanceState.ROTATE)))
         for node in behind[:BATCH_MAX]
     )
 
@@ -154,7 +152,7 @@ def plan_rotation_completion(cluster: Cluster, worker_entropy: bytes, manager_en
     rotation = cluster.root_ca.rotation
     assert rotation is not None, "there is a rotation to end"
     digest = compute_root_ca_digest(rotation.ca_cert)
-    tokens = _replace(
+    tokens = replace(
         cluster.root_ca.join_tokens,
         worker=build_join_token(digest, worker_entropy),
         manager=build_join_token(digest, manager_entropy),
@@ -168,9 +166,9 @@ def plan_rotation_completion(cluster: Cluster, worker_entropy: bytes, manager_en
         last_forced_rotation=cluster.root_ca.last_forced_rotation,
     )
     signers = tuple(signer for signer in cluster.spec.ca.external_cas if signer.serves_root(rotation.ca_cert))
-    spec = _replace(cluster.spec, ca=_replace(cluster.spec.ca, external_cas=signers))
-    return (build_update_op(_replace(cluster, spec=spec, root_ca=fresh)),)
+    spec = replace(cluster.spec, ca=replace(cluster.spec.ca, external_cas=signers))
+    return (build_update_op(replace(cluster, spec=spec, root_ca=fresh)),)
 
 
 def _plan_root_ca_update(cluster: Cluster, **changes: object) -> tuple[Op, ...]:
-    return (build_update_op(_replace(cluster, root_ca=_replace(cluster.root_ca, **changes))),)
+    return (build_update_op(replace(cluster, root_ca=replace(cluster.root_ca, **changes))),)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from swarmbus.ca.config import CaSettings
 from swarmbus.ca.core.certificate_orders import (
@@ -65,7 +65,6 @@ PACE_S = 0.3
 """Minimum time between checks for due certificate orders while the cluster state keeps changing."""
 RETRY_S = 3.0
 """Retry delay after an error from the cluster's store."""
-_replace = msgspec.structs.replace
 
 
 class CertificateOrderLoop:
@@ -172,7 +171,7 @@ class CertificateOrderWorker:
             await self._remove_dns_records(
                 each for each in view.cluster.certificate_orders if each not in plan.remembered
             )
-            await self._update_cluster(lambda cluster: _replace(cluster, certificate_orders=plan.remembered))
+            await self._update_cluster(lambda cluster: replace(cluster, certificate_orders=plan.remembered))
         waits = [plan.wake_at - now]
         for order in plan.due:
             if self._remaining_delay_s(order) <= 0:
@@ -191,8 +190,8 @@ class CertificateOrderWorker:
             await self._plan_and_run_next_step(order)
         except AcmeRejected as rejection:
             if rejection.kind == "accountDoesNotExist":
-                await self._update_cluster(lambda cluster: _replace(cluster, acme_account=None))
-            without_challenge_types = _replace(order, ways=())
+                await self._update_cluster(lambda cluster: replace(cluster, acme_account=None))
+            without_challenge_types = replace(order, ways=())
             await self._restart_failed_order(without_challenge_types, str(rejection), delay_s=rejection.retry_after_s)
         except AcmeUnavailable as failure:
             await self._postpone_order(postpone_order(order, str(failure), now, retry_after_s=failure.retry_after_s))
@@ -207,7 +206,7 @@ class CertificateOrderWorker:
         if authority is None:
             return
         if not order.url:
-            await self._save_order(_replace(order, url=await authority.create_order(order.names)))
+            await self._save_order(replace(order, url=await authority.create_order(order.names)))
             return
         reported = await authority.get_order_status(order.url)
         await self._execute_step(next_step(order, reported, authority.thumbprint), order, authority)
@@ -215,7 +214,7 @@ class CertificateOrderWorker:
     async def _execute_step(self, step: Step, order: CertificateOrder, authority: AcmeClient) -> None:
         match step:
             case ServeChallengeResponses(responses=responses):
-                await self._save_order(_replace(order, answers={**order.answers, **responses}))
+                await self._save_order(replace(order, answers={**order.answers, **responses}))
                 self._delay_order(order, SETTLE_S)
             case PublishDnsRecords(records=records):
                 await self._publish_dns_records(order, records)
@@ -225,7 +224,7 @@ class CertificateOrderWorker:
                 self._delay_order(order)
             case FinalizeOrder(url=url):
                 if not order.key:
-                    order = _replace(order, key=make_signing_key())
+                    order = replace(order, key=make_signing_key())
                     await self._save_order(order)
                 await authority.sign(url, order.key, order.names)
                 self._delay_order(order, POLL_S)
@@ -246,7 +245,7 @@ class CertificateOrderWorker:
                 await self._postpone_order(postpone_order(order, str(error), self._clock.wall()))
         else:
             known = {**order.records, **records}
-            await self._save_order(_replace(order, records=known, not_before=self._clock.wall() + visible_s))
+            await self._save_order(replace(order, records=known, not_before=self._clock.wall() + visible_s))
 
     def _delay_order(self, order: CertificateOrder, delay_s: float = 0.0) -> None:
         """Delay an order's next step by ``delay_s``.
@@ -265,13 +264,13 @@ class CertificateOrderWorker:
         """
         account = self._cluster.acme_account
         # Ignore the DNS driver in the comparison, because changing it doesn't require a new ACME account.
-        wanted = _replace(self._cluster.spec.acme, dns_driver="")
+        wanted = replace(self._cluster.spec.acme, dns_driver="")
         if account is None or account.settings != wanted:
             key = make_signing_key()
             url = await AcmeClient(wanted.directory, key, self._clock).register_account(wanted.contact)
             account = AcmeAccount(settings=wanted, key=key, url=url)
             await self._remove_dns_records(self._cluster.certificate_orders)
-            await self._update_cluster(lambda cluster: _replace(cluster, acme_account=account, certificate_orders=()))
+            await self._update_cluster(lambda cluster: replace(cluster, acme_account=account, certificate_orders=()))
             self._log.info("ACME account registered", directory=wanted.directory)
             return None
         if self._authority is None or self._authority[0] != account:
@@ -339,7 +338,7 @@ class CertificateOrderWorker:
         """Restart an order later, or immediately without the names that failed validation."""
         await self._remove_dns_records((order,))
         now = self._clock.wall()
-        others = without_failed_names(_replace(order, problem=problem), unproven, self._current_certificate(order), now)
+        others = without_failed_names(replace(order, problem=problem), unproven, self._current_certificate(order), now)
         await self._postpone_order(others or restart_order(order, problem, now, retry_after_s=delay_s))
 
     async def _postpone_order(self, order: CertificateOrder) -> None:
@@ -349,7 +348,7 @@ class CertificateOrderWorker:
 
     async def _save_order(self, order: CertificateOrder) -> None:
         await self._update_cluster(
-            lambda cluster: _replace(cluster, certificate_orders=upsert_order(cluster.certificate_orders, order))
+            lambda cluster: replace(cluster, certificate_orders=upsert_order(cluster.certificate_orders, order))
         )
 
     async def _update_cluster(self, change: Callable[[Cluster], Cluster]) -> None:
@@ -363,4 +362,4 @@ class CertificateOrderWorker:
 
 
 def _add_secret_labels(spec: SecretSpec, labels: dict[str, str]) -> SecretSpec:
-    return _replace(spec, annotations=_replace(spec.annotations, labels={**spec.annotations.labels, **labels}))
+    return replace(spec, annotations=replace(spec.annotations, labels={**spec.annotations.labels, **labels}))

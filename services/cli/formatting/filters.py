@@ -8,7 +8,6 @@ All other keys match the whole value, ignoring case.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 from swarmbus.cli.formatting.tables import format_task_name
 from swarmbus.cli.framework.parser import (
@@ -24,8 +23,7 @@ from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import format_mode
 from swarmbus.kit.model.states import Membership, Role, TaskState
 
-ItemT = TypeVar("ItemT")
-Keys = Mapping[str, Callable[[ItemT], Iterable[str]]]
+type Keys[ItemT] = Mapping[str, Callable[[ItemT], Iterable[str]]]
 """Maps each filter key to a function that returns an object's values for it."""
 
 PREFIX_KEYS = frozenset({"id", "name"})

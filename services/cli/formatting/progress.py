@@ -18,6 +18,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput, TextStyle, colorize, has_color, replace_control_chars
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
 from swarmbus.kit.model.status.status_text import format_status_message, is_download_note, strip_download_size
@@ -131,10 +132,9 @@ def format_slot_reasons(progress: Progress) -> list[str]:
 
 def _group_slots(progress: Progress) -> list[tuple[str, TaskState, str]]:
     """Return a label, the state, and the reason for each group of slots that share a state and a reason."""
-    slots_by_reason: dict[tuple[TaskState, str], list[str]] = {}
-    for slot in progress.slots:
-        if slot.reason:
-            slots_by_reason.setdefault((slot.state, slot.reason), []).append(_format_slot_label(slot))
+    slots_by_reason = group_values(
+        ((slot.state, slot.reason), _format_slot_label(slot)) for slot in progress.slots if slot.reason
+    )
     return [
         (f"task {labels[0]}" if len(labels) == 1 else f"{len(labels)} tasks", state, reason)
         for (state, reason), labels in slots_by_reason.items()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
-from types import MappingProxyType
 from typing import NamedTuple
 
 GAP = 3
@@ -33,7 +32,7 @@ class FittedTable(NamedTuple):
     gap: int
     notes: list[str]
     """The lines to print below the table."""
-    details: Mapping[int, Sequence[str]] = MappingProxyType({})
+    details: Mapping[int, Sequence[str]] = frozendict()
     """The lines to print below a row, by its number."""
 
 

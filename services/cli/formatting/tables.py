@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Container, Iterable, Mapping
-from types import MappingProxyType
 
 from swarmbus.cli.formatting.certificates import format_certificate_expiry_cell
 from swarmbus.cli.formatting.output import Row, TableCell, TextStyle
@@ -163,7 +162,7 @@ def build_task_rows(
     nodes: Mapping[NodeId, str],
     now: float,
     no_trunc: bool,
-    node_states: Mapping[NodeId, str] = MappingProxyType({}),
+    node_states: Mapping[NodeId, str] = frozendict(),
     canaries: Container[TaskId] = (),
 ) -> list[Row]:
     """Return the rows of ``service ps`` and ``task ls``, sorted by service and slot, with each slot's newest task

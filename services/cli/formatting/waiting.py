@@ -27,7 +27,7 @@ class WaitOptions:
         self.detach: bool = flags.detach
         self.quiet: bool = flags.quiet
         self.json: bool = flags.json
-        self.timeout_s = None if flags.timeout is None else parsing.parse_duration_s(flags.timeout, "--timeout")
+        self.timeout_s = parsing.parse_optional(parsing.parse_duration_s, flags.timeout, "--timeout")
         self.stable_s = parsing.parse_duration_s(flags.stable, "--stable")
 
 

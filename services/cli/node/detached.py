@@ -151,7 +151,7 @@ def _log_path(settings: NodeSettings) -> Path:
 def _open_log_file(log: Path) -> int:
     try:
         log.parent.mkdir(parents=True, exist_ok=True)
-        return os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        return os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     except OSError as error:
         hint = "" if os.geteuid() == 0 else "; use a directory that you own, such as --state-dir ~/swarmbus"
         raise FailedPrecondition(f"cannot write the log {log}: {error.strerror}{hint}") from None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 
@@ -28,10 +28,8 @@ if TYPE_CHECKING:
     from swarmbus.cli.framework.command_context import Context
     from swarmbus.client.client import Client
 
-ObjectT = TypeVar("ObjectT", bound=Network | Volume | Secret | Config | Extension | Resource)
-FoundT_co = TypeVar("FoundT_co", covariant=True)
 _REF = "ID, name, or ID prefix"
-_TIMES: Mapping[str, Callable[[ObjectT], float]] = {
+_TIMES: Mapping[str, Callable[[Network | Volume | Secret | Config | Extension | Resource], float]] = {
     "CREATED": lambda item: item.meta.created_at,
     "UPDATED": lambda item: item.meta.updated_at,
 }
@@ -45,14 +43,14 @@ def parse_labels(pairs: Iterable[str], flag: str) -> dict[str, str]:
     return labels
 
 
-class ObjectTypeApi(Protocol[FoundT_co]):
+class ObjectTypeApi[FoundT](Protocol):
     """The client API for one object type."""
 
-    async def get(self, ref: str) -> FoundT_co: ...
+    async def get(self, ref: str) -> FoundT: ...
 
-    async def list(self) -> Sequence[FoundT_co]: ...
+    async def list(self) -> Sequence[FoundT]: ...
 
-    async def remove(self, ref: str) -> FoundT_co: ...
+    async def remove(self, ref: str) -> FoundT: ...
 
 
 class ObjectTypeCommands[ObjectT: Network | Volume | Secret | Config | Extension | Resource](

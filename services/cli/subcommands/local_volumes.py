@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from swarmbus.cli.formatting.filters import Keys, list_name_suffixes
 from swarmbus.cli.formatting.output import Row, TableCell, TextStyle
 from swarmbus.kit.messages.volumes import BACKUP_UNVERIFIED, BACKUPS_UNUSABLE, LocalVolumeEntry
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.status.backup_messages import parse_restore_test_failure
 from swarmbus.kit.model.status.volume_availability import Nodes, get_node_display_name, get_volume_node_name
@@ -29,9 +30,9 @@ def build_volume_display_names(volumes: Iterable[LocalVolume]) -> dict[VolumeKey
 def build_rows_by_volume_name(entries: Sequence[LocalVolumeEntry], nodes: Nodes, now: float) -> list[Row]:
     """Return a row for each volume name, and separate rows for copies other than the pinned one."""
     names = build_volume_display_names(entry.volume for entry in entries)
-    groups: dict[tuple[VolumeKey, str], list[LocalVolumeEntry]] = {}
-    for entry in entries:
-        groups.setdefault((get_volume_key(entry.volume.held), _format_pin_state(entry.volume)), []).append(entry)
+    groups = group_values(
+        ((get_volume_key(entry.volume.held), _format_pin_state(entry.volume)), entry) for entry in entries
+    )
     ordered = sorted(groups.items(), key=lambda group: (names[group[0][0]], _PIN_STATES.index(group[0][1])))
     return [_build_volume_row(names[key], group, nodes, now) for (key, _), group in ordered]
 

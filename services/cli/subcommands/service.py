@@ -29,7 +29,7 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.objects import Service, Task, get_allocated_ports
 from swarmbus.kit.model.states import TaskState
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ async def _update_service(context: Context, flags: argparse.Namespace) -> Comman
         context.output.print_warnings(find_flags_ignored_by_rollback(flags))
         service = await _start_rollback(context, before, drop_settings=flags.drop_settings)
     else:
-        wanted = apply_update_flags(before.spec, flags, known, before.endpoint.ports if before.endpoint else ())
+        wanted = apply_update_flags(before.spec, flags, known, get_allocated_ports(before))
         context.output.print_warnings(find_ignored_flags(before.spec, wanted, flags, known))
         with_its_image = await build_image_updater(context, before.spec, wanted, flags)
         notices = await list_spec_notices(context.client, wanted, before.spec)

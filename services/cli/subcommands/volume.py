@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 from contextlib import suppress
 from functools import partial
-from types import MappingProxyType
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -74,7 +73,7 @@ class _LocalVolumeListing(NamedTuple):
     """Local volumes and the nodes that store them."""
 
     entries: tuple[LocalVolumeEntry, ...] = ()
-    nodes: Nodes = MappingProxyType({})
+    nodes: Nodes = frozendict()
 
     def __bool__(self) -> bool:
         return bool(self.entries)

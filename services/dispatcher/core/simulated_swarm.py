@@ -29,6 +29,7 @@ from swarmbus.kit.model.storage.local_volumes import DOCKER, HeldVolume, VolumeK
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, encode_object
 from swarmbus.kit.state.transaction import Action, Op, StoredObjectChange, Transaction, TxResult
+from swarmbus.kit.state.view import get_task_spec
 
 ROUNDS_MAX = 2000
 _STARTED = frozenset({TaskState.STARTING, TaskState.RUNNING, TaskState.COMPLETE, TaskState.FAILED})
@@ -175,7 +176,7 @@ class SimulatedSwarm:
         held, before = self.held.get(node, {}), len(self.held.get(node, {}))
         for update in updates:
             task = self.state.tasks[update.task_id]
-            template = self.state.spec(task.service_id, task.spec_version)
+            template = get_task_spec(self.state, task)
             if template is None or not template.task.container.mounts or update.status.state not in _STARTED:
                 continue
             for mounted in list_slot_volume_mounts(template, task.service_id, task.slot or node):

@@ -65,6 +65,7 @@ from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import Action
+from swarmbus.kit.state.view import get_task_spec
 
 NodeRequest = LogRequest | ExecRequest | ImageQuestion | StorageQuestion | HeldVolume | VolumePin
 """A one-time request to a node. A ``HeldVolume`` is a request to remove that volume."""
@@ -422,7 +423,7 @@ class AgentStreams:
 
     def _resend_pinned_volumes(self, tasks: Iterable[Task]) -> None:
         for task in tasks:
-            spec = self._state.spec(task.service_id, task.spec_version)
+            spec = get_task_spec(self._state, task)
             if task.status.state < TaskState.RUNNING and spec is not None and spec.task.container.mounts:
                 self._resend_task(task)
 

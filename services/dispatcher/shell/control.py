@@ -74,6 +74,7 @@ from swarmbus.kit.model.states import Availability, Role
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.state.redaction import redact_cluster, without_payload, without_secrets
 from swarmbus.kit.state.state import ObjectChangeEvent
+from swarmbus.kit.state.view import get_task_spec
 
 VOLUME_REMOVAL_RETRY_S = 1.0
 VOLUME_REMOVAL_TIMEOUT_S = 9.0
@@ -177,7 +178,7 @@ class ControlApi:
 
         def handle_get_task(request: control.GetRequest) -> control.TaskReply:
             found = object_lookup.find_task(state, request.ref)
-            return control.TaskReply(task=found, spec=state.spec(found.service_id, found.spec_version))
+            return control.TaskReply(task=found, spec=get_task_spec(state, found))
 
         on.read(control.LIST_SERVICES, handle_list_services)
         on.read(

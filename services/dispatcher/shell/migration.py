@@ -12,7 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from itertools import batched
 from typing import Final
 
 from msgspec.structs import replace
@@ -21,6 +21,7 @@ from swarmbus.dispatcher.core.base.object_lookup import find_cluster
 from swarmbus.dispatcher.shell.controller_part import Controller
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.objects import SpecVersion
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.state.state import StoreState
@@ -64,8 +65,8 @@ class StoreMigration(Controller):
     async def _write(self, transactions: list[list[Op]]) -> bool:
         """Return whether all transactions were stored. A rejected write holds back no other."""
         results: list[bool] = []
-        for start in range(0, len(transactions), CONCURRENT_WRITES_MAX):
-            batch = await asyncio.gather(*map(self._commit, transactions[start : start + CONCURRENT_WRITES_MAX]))
+        for concurrent in batched(transactions, CONCURRENT_WRITES_MAX, strict=False):
+            batch = await asyncio.gather(*map(self._commit, concurrent))
             results += batch
             if not any(batch):  # The store may be unavailable, and then each batch would wait for a timeout.
                 break
@@ -85,9 +86,10 @@ class StoreMigration(Controller):
 def plan_migration(state: StoreState) -> list[list[Op]]:
     """Return the transactions that convert the store."""
     done = find_cluster(state, "").migrated
-    transactions: dict[str, list[Op]] = defaultdict(list)
-    for _, objects in state.take_snapshot().tables if done < len(steps.STEPS) else ():
-        for old in objects:
-            if (new := steps.upgrade_object(old, done, state.services.values(), state.resources.values())) is not old:
-                transactions[old.service_id if isinstance(old, SpecVersion) else old.id].append(build_update_op(new))
+    transactions = group_values(
+        (old.service_id if isinstance(old, SpecVersion) else old.id, build_update_op(new))
+        for _, objects in (state.take_snapshot().tables if done < len(steps.STEPS) else ())
+        for old in objects
+        if (new := steps.upgrade_object(old, done, state.services.values(), state.resources.values())) is not old
+    )
     return list(transactions.values())

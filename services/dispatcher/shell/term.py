@@ -100,7 +100,6 @@ class LeaderTerm:
         self._settings = settings
         self.runtime = runtime
         self.store = store
-        self.reads = reads
         state = self.state = replica.state
         self._state_lock = replica.state_lock
         self.leadership = leadership

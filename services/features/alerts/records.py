@@ -100,16 +100,12 @@ def address_secret_name(name: str) -> str:
     return f"alert-{name}"
 
 
-def encode_alert_payload(alert: Alert) -> bytes:
-    return msgspec.json.encode(alert)
-
-
 def encode_alert_resource(alert: Alert) -> ResourceSpec:
     """Encode an alert as a resource."""
     return ResourceSpec(
         annotations=Annotations(name=alert_resource_name(alert.name)),
         kind=ALERT_KIND,
-        payload=encode_alert_payload(alert),
+        payload=msgspec.json.encode(alert),
     )
 
 

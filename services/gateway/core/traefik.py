@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from swarmbus.gateway.core.dns import list_discoverable_backends
 from swarmbus.kit.messages.routes import Backend, Route
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.text import format_address
 
@@ -119,10 +120,11 @@ KINDS = {
 
 
 def build_traefik_config(routes: Iterable[Route]) -> Tree:
-    services: dict[str, list[Route]] = {}
-    for route in sorted(routes, key=lambda route: (route.service_name, route.service_id, route.published_port)):
-        if route.protocol is Protocol.TCP and route.labels.get("traefik.enable", "").lower() == "true":
-            services.setdefault(route.service_id, []).append(route)
+    services = group_values(
+        (route.service_id, route)
+        for route in sorted(routes, key=lambda route: (route.service_name, route.service_id, route.published_port))
+        if route.protocol is Protocol.TCP and route.labels.get("traefik.enable", "").lower() == "true"
+    )
     http: dict[str, Tree] = {kind: {} for kind in KINDS}
     for ports in services.values():
         try:

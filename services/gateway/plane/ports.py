@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendPool, BackendTarget, RandomSource
 from swarmbus.gateway.core.load_balancing.proxy_protocol import Address
 from swarmbus.gateway.core.load_balancing.traffic_counters import TrafficCounters, TrafficSample
+from swarmbus.gateway.plane.http.route_policy import RoutePolicy
 from swarmbus.gateway.plane.load_balancing.access_review import AccessReview
 from swarmbus.gateway.plane.load_balancing.connections import ConnectionTracker, Listener
 from swarmbus.gateway.plane.load_balancing.dialer import TaskProbe
@@ -213,7 +214,7 @@ class PublishedPortTable:
             from swarmbus.gateway.plane.http.route_policy import PolicyResources  # noqa: PLC0415 - few ports have a policy
 
             self._policies = PolicyResources(self.connections, self._ports)
-        return self._policies.build_policy(published, (target.task_id for target in targets))
+        return RoutePolicy(self._policies, published, (target.task_id for target in targets))
 
     def list_route_keys(self) -> list[str]:
         return [key for key, published in self._ports.items() if key != MESH and not published.members]

@@ -27,6 +27,7 @@ from swarmbus.gateway.plane.mesh.connector import RelayHeader
 from swarmbus.gateway.plane.transport.loop import READ
 from swarmbus.gateway.plane.transport.sockets import bind_transparent
 from swarmbus.gateway.plane.transport.udp_socket import DATAGRAM_BYTES_MAX, DatagramSource, UdpSocket
+from swarmbus.kit.runtime.host.local_address import get_socket_family
 
 IDLE_S = 60.0
 CLIENTS_MAX = 10_000
@@ -222,7 +223,7 @@ class DirectUdpConnection:
         """``client`` is the source address for transparent proxying. Raises OSError."""
         target = session.target
         host = target.dial_at
-        sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+        sock = socket.socket(get_socket_family(host), socket.SOCK_DGRAM)
         sock.setblocking(False)
         try:
             is_at_its_address = target.local and host == target.addr

@@ -31,7 +31,7 @@ _REPORT_BYTES_MAX = 4000
 
 def connect_to_worker(path: Path) -> socket.socket | None:
     """Connect to a worker's control socket. Return None if no worker listens on this path."""
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock = socket.socket(socket.AF_UNIX)
     try:
         sock.connect(str(path))
     except FileNotFoundError, ConnectionRefusedError:

@@ -20,6 +20,7 @@ from swarmbus.gateway.plane.transport.udp_socket import UdpSocket
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.dns import QUERY_BYTES_MAX
 from swarmbus.kit.messages.routes import Route
+from swarmbus.kit.runtime.host.local_address import get_socket_family
 
 STREAM_TIMEOUT_S = 5.0
 STREAMS_MAX = 64
@@ -71,7 +72,7 @@ class DnsServer:
             self._server = None
 
     def _open_udp_socket(self, host: str, port: int) -> None:
-        sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+        sock = socket.socket(get_socket_family(host), socket.SOCK_DGRAM)
         try:
             sock.bind((host, port))
         except OSError:

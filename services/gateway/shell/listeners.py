@@ -13,6 +13,7 @@ from swarmbus.kit import portable
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.runtime.host.local_address import get_socket_family
 
 BACKLOG = 4096
 ALL_INTERFACES = "0.0.0.0"  # noqa: S104 - published ports are public unless the operator restricts them
@@ -65,7 +66,7 @@ def create_listening_socket(
     already listens on the port, even another node on this host. After that first bind, other sockets can share the
     port.
     """
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    family = get_socket_family(host)
     kind = socket.SOCK_DGRAM if protocol is Protocol.UDP else socket.SOCK_STREAM
     listener = socket.socket(family, kind | socket.SOCK_NONBLOCK)
     try:

@@ -6,18 +6,12 @@ Code outside this package imports them from ``api``.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TypeVar
 
 from msgspec import Struct
 
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.idempotency import OrderId
 from swarmbus.kit.model.value import Value
-
-RequestT = TypeVar("RequestT", bound=Value)
-ReplyT = TypeVar("ReplyT", bound=Value)
-ItemT = TypeVar("ItemT", bound=Value)
-ResultT = TypeVar("ResultT")
 
 
 class Caller(Value, frozen=True, kw_only=True):
@@ -119,12 +113,12 @@ class Context(Struct, frozen=True, kw_only=True):
     """The ID of the client's write request, if it sent one."""
 
 
-ResultCallback = Callable[[ResultT | SwarmError], None]
+type ResultCallback[ResultT] = Callable[[ResultT | SwarmError], None]
 """A callback that receives a call's result or error exactly once."""
-CallHandler = Callable[[Context, RequestT], Awaitable[ReplyT]]
-PromptHandler = Callable[[Context, RequestT, ResultCallback[ReplyT]], None]
-FeedHandler = Callable[[Context, RequestT], AsyncIterator[ItemT]]
-CastHandler = Callable[[Context, RequestT], None]
+type CallHandler[RequestT, ReplyT] = Callable[[Context, RequestT], Awaitable[ReplyT]]
+type PromptHandler[RequestT, ReplyT] = Callable[[Context, RequestT, ResultCallback[ReplyT]], None]
+type FeedHandler[RequestT, ItemT] = Callable[[Context, RequestT], AsyncIterator[ItemT]]
+type CastHandler[RequestT] = Callable[[Context, RequestT], None]
 RawCallHandler = Callable[[Context, bytes], Awaitable[bytes]]
 RawFeedHandler = Callable[[Context, bytes], AsyncIterator[bytes]]
 

@@ -18,7 +18,7 @@ def connect(path: str) -> socket.socket:
 
     Raises Unavailable if no process is listening, and PermissionDenied if the socket belongs to another user.
     """
-    connected = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    connected = socket.socket(socket.AF_UNIX)
     connected.setblocking(False)
     try:
         connected.connect(path)
@@ -42,7 +42,7 @@ def is_uid_allowed(uid: int) -> bool:
 
 def is_listening(path: str | os.PathLike[str]) -> bool:
     """Return whether a process listens on a Unix socket, even if its backlog is full."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+    with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
         try:
             probe.connect(os.fspath(path))

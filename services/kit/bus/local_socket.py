@@ -56,13 +56,13 @@ class ClaimedSocket:
 
 def _bind_socket_path(path: Path, mode: int) -> socket.socket:
     try:
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
     except OSError as error:
         raise _unusable_path_error(path, f"the socket's directory cannot be used: {error.strerror}") from None
     try:
         fcntl.flock(directory, fcntl.LOCK_EX)
         _remove_stale_socket(path)
-        claimed = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        claimed = socket.socket(socket.AF_UNIX)
         try:
             claimed.bind(str(path))
             path.chmod(mode)
@@ -77,7 +77,7 @@ def _bind_socket_path(path: Path, mode: int) -> socket.socket:
 
 def _remove_stale_socket(path: Path) -> None:
     """Remove a stale socket file that no process listens on."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+    with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
         try:
             probe.connect(str(path))

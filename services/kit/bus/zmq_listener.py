@@ -188,11 +188,6 @@ class ZmqListener(RouterSocket):
         self._by_descriptor: dict[int, _PeerConnection] = {}
         self._peer_disconnected = asyncio.Event()
 
-    @property
-    def connection_count(self) -> int:
-        """The number of connections, including those that haven't sent HELLO yet."""
-        return len(self._pending) + max(len(self._peers), len(self._by_descriptor))
-
     def cut(self, public_key: bytes, why: SwarmError) -> None:
         self.connections.cut(public_key, why)
 

@@ -17,7 +17,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from swarmbus.kit.bus.api import LocalAddress
 from swarmbus.kit.bus.identity import load_identity
@@ -46,8 +46,7 @@ It isn't SIGTERM, because the kernel sends the signal once for each of the paren
 an immediate exit.
 """
 
-SettingsT = TypeVar("SettingsT", bound=ProcessSettings)
-Build = Callable[[SettingsT, AppDependencies], App]
+type Build[SettingsT] = Callable[[SettingsT, AppDependencies], App]
 
 
 def run_process[SettingsT: ProcessSettings](

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from types import MappingProxyType
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, SpecVersion
@@ -93,7 +92,7 @@ def list_slot_volume_mounts(
     template: ServiceSpec | SpecVersion,
     service_id: str,
     slot: int | NodeId,
-    more: Mapping[str, str] = MappingProxyType({}),
+    more: Mapping[str, str] = frozendict(),
 ) -> Iterator[DataMount]:
     """Yield the local volumes that a slot mounts, with their expanded names.
 

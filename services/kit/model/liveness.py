@@ -44,6 +44,11 @@ def is_task_active(task: Task) -> bool:
     return task.desired_state <= TaskState.COMPLETE
 
 
+def is_task_live(task: Task) -> bool:
+    """Return whether a task is active and hasn't ended."""
+    return is_task_active(task) and not task.status.state.terminal
+
+
 def is_task_running(task: Task) -> bool:
     """Return whether a task is running, and hasn't been marked for shutdown or removal."""
     return task.status.state is TaskState.RUNNING and task.desired_state <= TaskState.COMPLETE

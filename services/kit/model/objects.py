@@ -591,3 +591,12 @@ class ManagerPeer(Value, frozen=True, kw_only=True):
 def get_stack_name(item: Service | Secret | Config | Network | Volume) -> str:
     """Return the name of the stack that owns an object, or an empty string."""
     return item.spec.annotations.labels.get(STACK_LABEL, "")
+
+
+def get_spec_stack(spec: ServiceSpec | SpecVersion) -> str:
+    """Return the name of the stack that a spec belongs to, or an empty string."""
+    return spec.annotations.labels.get(STACK_LABEL, "")
+
+
+def get_allocated_ports(service: Service) -> tuple[PortConfig, ...]:
+    return () if service.endpoint is None else service.endpoint.ports

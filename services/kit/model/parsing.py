@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 
 from msgspec.structs import replace
@@ -234,3 +234,7 @@ def ulimit(text: str, path: str) -> Ulimit:
     soft, colon, hard = limits.partition(":")
     soft_limit = parse_int(soft, path, least=-1)
     return Ulimit(name=name, soft=soft_limit, hard=parse_int(hard, path, least=-1) if colon else soft_limit)
+
+
+def parse_optional[ValueT](parse: Callable[[str, str], ValueT], text: str | None, path: str) -> ValueT | None:
+    return None if text is None else parse(text, path)

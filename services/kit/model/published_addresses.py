@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from ipaddress import ip_address
-from types import MappingProxyType
 from typing import Final
 
 from msgspec.structs import replace
@@ -71,7 +70,7 @@ def is_public_host(host: str) -> bool:
 
 
 def list_published_addresses(
-    service: Service, nodes: Sequence[Node], public_hosts: Mapping[NodeId, str] = MappingProxyType({})
+    service: Service, nodes: Sequence[Node], public_hosts: Mapping[NodeId, str] = frozendict()
 ) -> Iterator[PublishedAddress]:
     """Yield an address for each ingress port. Whether a port without HTTP options serves HTTP is a guess.
 

@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -57,9 +58,7 @@ def describe_retained_objects(stack: str, objects: Iterable[tuple[str, Annotatio
 
     Objects that one command removes are listed together.
     """
-    groups: dict[str, list[str]] = {}
-    for noun, each in objects:
-        groups.setdefault(format_removal_hint(noun, each), []).append(f"{noun} {each.name}")
+    groups = group_values((format_removal_hint(noun, each), f"{noun} {each.name}") for noun, each in objects)
     parts = (
         f"{names[0]} and {len(names) - 1} more (to remove them, {hint})"
         if len(names) > 1

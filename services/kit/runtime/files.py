@@ -24,7 +24,7 @@ class DurableFileSystem:
 
     def create(self, path: Path, mode: int = 0o600) -> int:
         """Create or truncate a file, and return its descriptor."""
-        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
+        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
 
     def write(self, descriptor: int, data: bytes) -> None:
         """Write all of the data. Raises OSError if the write fails."""
@@ -58,7 +58,7 @@ class DurableFileSystem:
 
     def truncate(self, path: Path, size: int) -> None:
         """Shorten a file; durable on return."""
-        descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_WRONLY)
         try:
             os.ftruncate(descriptor, size)
             os.fsync(descriptor)
@@ -71,7 +71,7 @@ class DurableFileSystem:
         The contents are rewritten first. After a failed sync, the kernel marks the data as written even though it might
         not be on disk, so another sync alone wouldn't help.
         """
-        descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_WRONLY)
         try:
             self.write(descriptor, path.read_bytes())
             os.fsync(descriptor)
@@ -133,7 +133,7 @@ def read_chunks(file: IO[bytes] | BufferedIOBase, limit: int = sys.maxsize) -> I
 
 def sync_directory(path: Path) -> None:
     """Make renames and creations in a directory durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:
@@ -192,7 +192,7 @@ class FileLock:
 
     def acquire(self) -> None:
         """Acquire the lock, or raise FailedPrecondition naming the process that has it."""
-        descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

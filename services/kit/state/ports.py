@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict
 from swarmbus.kit.model.networking.route_costs import RouteCost
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_allocated_ports
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol
 
@@ -22,7 +22,7 @@ Key = tuple[int, Protocol]
 def get_published_ports(service: Service) -> Iterator[PortConfig]:
     """Yield the ports that have a published number, whether it's allocated or set in the spec."""
     seen: set[Key] = set()
-    allocated = () if service.endpoint is None else service.endpoint.ports
+    allocated = get_allocated_ports(service)
     for port in (*service.spec.endpoint.ports, *allocated):
         key = (port.published_port, port.protocol)
         if port.published_port and key not in seen:

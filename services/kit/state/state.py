@@ -80,6 +80,7 @@ from swarmbus.kit.state.transaction import (
     TxResult,
 )
 from swarmbus.kit.state.transaction_checks import check_operation
+from swarmbus.kit.state.view import get_task_spec
 
 
 class ObjectChangeEvent(Value, frozen=True, kw_only=True):
@@ -357,7 +358,7 @@ class StoreState:
             # conflicts. An update never adds addresses.
             return False
         if base is None or old is None:
-            return base is None and old is None and self.spec(new.service_id, new.spec_version) is not None
+            return base is None and old is None and get_task_spec(self, new) is not None
         forward = new.status.state >= old.status.state and new.desired_state >= old.desired_state
         return forward and base == old.meta.version
 

@@ -17,7 +17,7 @@ from swarmbus.kit.state.addresses import AddressIndex
 from swarmbus.kit.state.ports import PortIndex
 from swarmbus.kit.state.tables import Table, get_unique_name
 from swarmbus.kit.state.transaction import ANY_VERSION, Action, ConflictReason, Op, TxConflict
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 
 class IndexedView(StoreView, Protocol):
@@ -185,7 +185,7 @@ def is_being_updated(service: Service) -> bool:
 
 def _check_task_write(state: IndexedView, old: Object | None, new: Task) -> Problem | None:
     if not isinstance(old, Task):
-        if state.spec(new.service_id, new.spec_version) is None:
+        if get_task_spec(state, new) is None:
             return ConflictReason.REFERENCE, f"service {new.service_id} has no stored spec version {new.spec_version}"
     elif new.status.state < old.status.state:
         return (

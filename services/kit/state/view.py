@@ -91,3 +91,13 @@ def get_node_name(view: StoreView, node_id: NodeId) -> str:
     """Return a node's name, or its ID if the node has no name or doesn't exist."""
     node = view.nodes.get(node_id)
     return node_id if node is None else node.name or node_id
+
+
+def get_task_spec(view: StoreView, task: objects.Task) -> objects.SpecVersion | None:
+    """Return the template that a task was created from."""
+    return view.spec(task.service_id, task.spec_version)
+
+
+def get_task_node(view: StoreView, task: objects.Task) -> objects.Node | None:
+    """Return the node of a task, unless the task is unassigned or the node was removed."""
+    return None if task.node_id is None else view.nodes.get(task.node_id)

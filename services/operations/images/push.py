@@ -16,6 +16,7 @@ import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, aclosing, suppress
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import IO, Final, NamedTuple
 
@@ -261,8 +262,8 @@ async def _put_holders_first(
         except TimeoutError, SwarmError:
             has_image[task] = None
 
-    for start in range(0, len(target.tasks), PARALLEL_QUERIES):
-        await asyncio.gather(*map(query, target.tasks[start : start + PARALLEL_QUERIES]))
+    for tasks in batched(target.tasks, PARALLEL_QUERIES, strict=False):
+        await asyncio.gather(*map(query, tasks))
         if any(has_image.values()):
             break
     return sorted(target.tasks, key=lambda task: (True, False, None).index(has_image.get(task, False)))

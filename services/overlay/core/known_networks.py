@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
-from types import MappingProxyType
 
 from swarmbus.kit.messages.overlay import (
     JoinedNetwork,
@@ -26,7 +25,7 @@ from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.overlay.core import kernel_state
 from swarmbus.overlay.core.dns_records import ClusterDnsRecords
 
-_NONE: Mapping[str, str] = MappingProxyType({})
+_NONE: Mapping[str, str] = frozendict()
 
 
 class KnownNetworks:

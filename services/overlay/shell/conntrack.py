@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 
+from swarmbus.kit.runtime.host.local_address import get_socket_family
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, find_command_path, run
 from swarmbus.kit.runtime.log import Log
 from swarmbus.overlay.shell import namespaces
@@ -89,7 +90,7 @@ def _prompt_clients(connections: Iterable[tuple[str, str, str, str]]) -> None:
         # The checksum is the ones' complement sum of these 16-bit words and of the pseudo-header's protocol and length.
         fields = ip_address(server).packed + ip_address(client).packed + header(0)
         checksum = -(int.from_bytes(fields) + socket.IPPROTO_TCP + _TCP_HEADER.size) % 0xFFFF
-        family = socket.AF_INET6 if ":" in client else socket.AF_INET
+        family = get_socket_family(client)
         # Ignore errors, because the client or its network may be gone too.
         with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_TCP) as sock, suppress(OSError):
             if family == socket.AF_INET6:  # Only a route, not a device, gives the address to the namespace.

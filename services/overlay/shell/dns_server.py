@@ -20,7 +20,7 @@ from pathlib import Path
 
 from swarmbus.kit.messages import dns
 from swarmbus.kit.messages.overlay import JoinNetworks, OverlayNetwork
-from swarmbus.kit.runtime.host.local_address import LOOPBACK
+from swarmbus.kit.runtime.host.local_address import LOOPBACK, get_socket_family
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.overlay.core.dns_records import ClusterDnsRecords, filter_upstream_servers, may_be_cluster_name
@@ -228,7 +228,7 @@ class NameServer:
 
 def _bind_sockets(router: str) -> list[socket.socket]:
     with contextlib.ExitStack() as opened:
-        family, kinds = socket.AF_INET6 if ":" in router else socket.AF_INET, (socket.SOCK_DGRAM, socket.SOCK_STREAM)
+        family, kinds = get_socket_family(router), (socket.SOCK_DGRAM, socket.SOCK_STREAM)
         sockets = [opened.enter_context(socket.socket(family, kind)) for kind in kinds]
         for sock in sockets:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -255,7 +255,7 @@ async def _read_tcp_message(reader: asyncio.StreamReader) -> bytes:
 async def _query_udp(server: str, query: bytes) -> bytes:
     """Query an upstream server over UDP from the node's network. Raises OSError or TimeoutError."""
     loop = asyncio.get_running_loop()
-    family = socket.AF_INET6 if ":" in server else socket.AF_INET
+    family = get_socket_family(server)
     with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
         async with asyncio.timeout(UPSTREAM_TIMEOUT_S):
             # Use sock_connect, because it supports IPv6 zone IDs, as in fe80::1%eth0.

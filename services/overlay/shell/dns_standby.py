@@ -20,6 +20,7 @@ import socket
 import subprocess
 import sys
 from contextlib import suppress
+from itertools import batched
 from pathlib import Path
 
 import msgspec
@@ -129,8 +130,8 @@ async def _wait_for_successor(control: socket.socket, run_dir: Path, state: Stan
             successor.setblocking(False)
             if await loop.sock_recv(successor, 1):
                 successor.settimeout(HANDOVER_TIMEOUT_S)
-                for start in range(0, len(state.descriptors), 2):
-                    socket.send_fds(successor, [b"."], state.descriptors[start : start + 2])
+                for pair in batched(state.descriptors, 2, strict=False):
+                    socket.send_fds(successor, [b"."], pair)
                 return
         deadline = loop.time() + state.grace_s
 

@@ -38,7 +38,7 @@ async def redirect_engine_dns(request: JoinNetworks) -> None:
         return
     address, subnet, _ = found
     # Hold the namespace open, so that both commands reach the same one even if the PID is reused.
-    descriptor = os.open(f"/proc/{request.pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+    descriptor = os.open(f"/proc/{request.pid}/ns/net", os.O_RDONLY)
     try:
         namespace = f"/proc/{os.getpid()}/fd/{descriptor}"
         # Send DNS queries from the task's address, because packets with a loopback source can't leave the namespace.

@@ -101,7 +101,7 @@ def call_in_namespace[ResultT](path: str, function: Callable[[], ResultT]) -> Re
     """Call a function in a namespace and return its result. A socket that it opens stays in that namespace. Blocks."""
 
     def enter_and_call() -> ResultT:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY)
         try:
             if _LIBC.setns(descriptor, _NEW_NETWORK) != 0:
                 raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {path}")

@@ -22,6 +22,7 @@ from msgspec import Struct, field
 
 from swarmbus.kit import portable
 from swarmbus.kit.messages.overlay import OverlayPeer
+from swarmbus.kit.model.text import bracket_host
 from swarmbus.kit.runtime.host.processes import has_our_privileges
 from swarmbus.overlay.core.kernel_state import LEARNED
 
@@ -137,7 +138,7 @@ class UserspaceTunnel:
             lines.append(f"public_key={key.hex()}")
             if ends.get(key, LEARNED) != LEARNED:
                 host, port = ends[key]
-                lines.append(f"endpoint={f'[{host}]' if ':' in host else host}:{port}")
+                lines.append(f"endpoint={bracket_host(host)}:{port}")
                 lines.append(f"persistent_keepalive_interval={keepalive_s}")
             lines += [f"allowed_ip={address}/{ip_address(address).max_prefixlen}" for address in addresses]
         self._send_control_request("\n".join(lines) + "\n\n")

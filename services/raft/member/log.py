@@ -98,7 +98,6 @@ class Log:
         self.membership = MembershipHistory(base or MembershipConfiguration(), base_index)
         for entry in self.entries.items:
             self._track_membership_change(entry)
-        self.syncs = 0
 
     # -- reading
 
@@ -194,7 +193,6 @@ class Log:
             self._write_frame(payload)
             self._disk.sync(self._descriptor)
         self._segments[-1].highest = max(self._segments[-1].highest, self.entries.last_index)
-        self.syncs += 1
         self._is_broken = False
 
     def close(self) -> None:

@@ -39,7 +39,7 @@ class ChildProcessFileLock:
 
         Raises FailedPrecondition if any remain.
         """
-        self.descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self.descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
         if await self._acquire_within(self._orphans_end_s):
             return
         for pid in self._find_orphan_pids():

@@ -16,11 +16,10 @@ from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, build_spec_version_id
 from swarmbus.kit.model.liveness import is_leader_node
 from swarmbus.kit.model.networking.ingress import effective_port
-from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
+from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_spec_stack
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.security.host_access import service_host_access
 from swarmbus.kit.model.specs import PortConfig, Resources, is_job
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Reachability, TaskState
 from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_node, summarize_service
@@ -224,7 +223,7 @@ def _service_to_json(
     return {
         "id": service.id,
         "name": spec.annotations.name,
-        "stack": spec.annotations.labels.get(STACK_LABEL, ""),
+        "stack": get_spec_stack(spec),
         "system": is_system_service(spec),
         "standing": health,
         "why": format_status_message(why),

@@ -22,6 +22,7 @@ from swarmbus.kit.model.objects import (
     SpecVersion,
     Task,
     TaskStatus,
+    get_allocated_ports,
 )
 from swarmbus.kit.model.security.secret_fingerprints import without_fingerprints
 from swarmbus.kit.model.specs import GlobalJob, Replicated, ServiceSpec
@@ -132,7 +133,7 @@ def is_awaiting_canary_result(service: Service, now: float) -> bool:
 def service_to_json(
     found: Service, networks: NetworkAddressFormatter, status: ServiceStatus | None = None, *, defaults: bool = False
 ) -> Json:
-    ports = found.endpoint.ports if found.endpoint is not None else ()
+    ports = get_allocated_ports(found)
     host_ports = [each for each in found.spec.endpoint.ports if each.publish_mode is PublishMode.HOST]
     virtual = networks.format_virtual_ips(found.endpoint.virtual_ips if found.endpoint is not None else ())
     result: Json = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from aiohttp import web
 from msgspec.structs import replace
@@ -28,22 +28,18 @@ from swarmbus.web.shell.context import empty_response, get_by_ref, json_response
 FILTERS = ("id", "label", "name", "names")
 
 
-SpecT = TypeVar("SpecT", bound=SecretSpec | ConfigSpec)
-FoundT_co = TypeVar("FoundT_co", covariant=True)
-
-
-class SecretOrConfigClient(Protocol[FoundT_co, SpecT]):
+class SecretOrConfigClient[FoundT, SpecT](Protocol):
     """The client's API for secrets or for configs."""
 
-    async def create(self, spec: SpecT) -> FoundT_co: ...
+    async def create(self, spec: SpecT) -> FoundT: ...
 
-    async def get(self, ref: str) -> FoundT_co: ...
+    async def get(self, ref: str) -> FoundT: ...
 
-    async def list(self) -> Sequence[FoundT_co]: ...
+    async def list(self) -> Sequence[FoundT]: ...
 
-    async def update(self, ref: str, change: Callable[[SpecT], SpecT]) -> FoundT_co: ...
+    async def update(self, ref: str, change: Callable[[SpecT], SpecT]) -> FoundT: ...
 
-    async def remove(self, ref: str) -> FoundT_co: ...
+    async def remove(self, ref: str) -> FoundT: ...
 
 
 class SecretOrConfigHandlers[PayloadT: Secret | Config, SpecT: SecretSpec | ConfigSpec]:

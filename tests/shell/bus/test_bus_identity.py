@@ -32,7 +32,19 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.wire import frames
-from tests.support.components.buses import COUNT, ECHO, HIDDEN, JOIN, NOTIFY, SECRET, SECRET_SLOW, SLOW, Handlers, Word
+from tests.support.components.buses import (
+    COUNT,
+    ECHO,
+    HIDDEN,
+    JOIN,
+    NOTIFY,
+    SECRET,
+    SECRET_SLOW,
+    SLOW,
+    Handlers,
+    Word,
+    count_connections,
+)
 from tests.support.fakes.pki import CLUSTER, Authority
 from tests.support.running import run_async
 from tests.support.waiting import eventually, scaled
@@ -252,7 +264,7 @@ def test_peer_with_revoked_key_is_disconnected_and_cannot_reconnect() -> None:
             with pytest.raises(Unauthenticated):
                 await on.dial(worker)
             assert await other.call(ECHO, Word(number=3)) == Word(number=3)
-            await eventually(lambda: on.listener.connection_count == 1)
+            await eventually(lambda: count_connections(on.listener) == 1)
 
     run_async(check())
 
@@ -276,7 +288,7 @@ def test_revoked_peer_is_disconnected_when_it_ignores_goaway() -> None:
             on.listener.revoke(worker.public_key)
             async with asyncio.timeout(scaled(5)):
                 assert isinstance(await connection.wait_lost(), Unavailable)
-            await eventually(lambda: not on.listener.connection_count)
+            await eventually(lambda: not count_connections(on.listener))
 
     run_async(check())
 
@@ -363,7 +375,7 @@ def test_handshake_fails_when_server_is_not_owner_of_expected_certificate() -> N
         async with world() as on:
             with pytest.raises((Unavailable, DeadlineExceeded)):
                 await on.dial(on.authority.worker(), on.authority.manager("manager-2").certificate)
-            await eventually(lambda: not on.listener.connection_count)
+            await eventually(lambda: not count_connections(on.listener))
 
     run_async(check())
 

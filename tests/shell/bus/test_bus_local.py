@@ -42,7 +42,7 @@ from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.codec import decode_frame, encode, encode_frame
 from swarmbus.supervisor.shell.fd_store import SocketStore
-from tests.support.components.buses import COUNT, ECHO, NOTIFY, SLOW, Handlers, Word
+from tests.support.components.buses import COUNT, ECHO, NOTIFY, SLOW, Handlers, Word, count_connections
 from tests.support.paths import ROOT
 from tests.support.running import open_descriptors, run_async
 from tests.support.waiting import DEADLINE_S, eventually, scaled
@@ -171,7 +171,7 @@ def test_peer_with_wrong_protocol_is_disconnected_without_affecting_others(junk:
             peer.send_raw(junk)
             await peer.wait_closed()
             peer.socket.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
             assert not handlers.contexts
             honest = RawPeer(path)
             await honest.greet()
@@ -199,7 +199,7 @@ def test_peer_stalling_in_handshake_is_disconnected_after_timeout(first: bytes, 
             peer.send_raw(first)
             await peer.wait_closed()
             peer.socket.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
 
     run_async(check())
 
@@ -210,12 +210,12 @@ def test_oldest_silent_peer_is_disconnected_when_handshake_limit_is_reached(tmp_
         async with listening(path, Limits(pending_peers_max=3)) as (listener, _):
             silent = [RawPeer(path) for _ in range(4)]
             await silent[0].wait_closed()
-            await eventually(lambda: listener.connection_count == 3)
+            await eventually(lambda: count_connections(listener) == 3)
             honest = RawPeer(path)
             await honest.greet()
             for peer in (*silent, honest):
                 peer.socket.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
 
     run_async(check())
 
@@ -238,7 +238,7 @@ def test_protocol_violation_sends_goaway_and_cancels_calls_of_that_peer(rude: by
             assert isinstance(last, frames.Goaway)
             assert last.code == InvalidArgument.code
             await peer.wait_closed()
-            await eventually(lambda: handlers.cancelled == 1 and not listener.connection_count)
+            await eventually(lambda: handlers.cancelled == 1 and not count_connections(listener))
             peer.socket.close()
 
     run_async(check())
@@ -254,7 +254,7 @@ def test_oversized_frame_closes_connection_before_its_body_is_read(tmp_path: Pat
             await eventually(lambda: handlers.slow == 1)
             peer.send_raw(b"\x02" + (20_000).to_bytes(8, "big"))
             await peer.wait_closed()
-            await eventually(lambda: handlers.cancelled == 1 and not listener.connection_count)
+            await eventually(lambda: handlers.cancelled == 1 and not count_connections(listener))
             peer.socket.close()
 
     run_async(check())
@@ -273,7 +273,7 @@ def test_invalid_zmtp_command_does_not_affect_listener(command: bytes, tmp_path:
             await peer.greet()
             peer.send_raw(command)
             peer.socket.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
             assert not handlers.contexts
             honest = RawPeer(path)
             await honest.greet()
@@ -302,7 +302,7 @@ def test_peer_that_never_reads_is_disconnected_at_outbox_limit(tmp_path: Path) -
             assert isinstance(lost[0], ResourceExhausted)
             assert handlers.contexts
             peer.socket.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
 
     run_async(check())
 
@@ -318,7 +318,7 @@ def test_frames_sent_before_disconnect_are_processed(tmp_path: Path) -> None:
             for _ in range(2):
                 peer.send(encode_frame(frames.CastFrame(NOTIFY.name, b"", body)))
             peer.socket.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
             assert handlers.notified == [7, 7]
 
     run_async(check())
@@ -630,7 +630,7 @@ def test_other_user_is_disconnected_despite_open_file_permissions() -> None:
             finally:
                 os.seteuid(0)
             assert await other_user._next() == b"", "the other user must not receive a greeting"
-            assert not listener.connection_count
+            assert not count_connections(listener)
             other_user.socket.close()
 
     with tempfile.TemporaryDirectory() as directory:

@@ -32,7 +32,7 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.codec import encode, encode_frame
-from tests.support.components.buses import COUNT, ECHO, NOTIFY, SLOW, Handlers, Word, line
+from tests.support.components.buses import COUNT, ECHO, NOTIFY, SLOW, Handlers, Word, count_connections, line
 from tests.support.fakes.pki import Authority
 from tests.support.running import open_descriptors, run_async
 from tests.support.waiting import eventually, scaled
@@ -133,7 +133,7 @@ def test_connection_without_hello_is_closed_after_timeout() -> None:
                 while await reader.read(100):
                     pass
             writer.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
 
     run_async(check())
 
@@ -221,7 +221,7 @@ def test_idle_connections_do_not_block_valid_node() -> None:
             assert await connection.call(ECHO, Word(number=1)) == Word(number=1)
             for one in idle:
                 one.close()
-            await eventually(lambda: listener.connection_count == 1)
+            await eventually(lambda: count_connections(listener) == 1)
             await bus.close()
 
     run_async(check())
@@ -245,7 +245,7 @@ def test_first_frame_other_than_hello_closes_connection(first: bytes) -> None:
             peer.socket.send(first)
             await peer.wait_closed()
             peer.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
             assert not handlers.contexts
 
     run_async(check())
@@ -288,7 +288,7 @@ def test_multipart_message_closes_connection(parts: list[bytes]) -> None:
                 peer.socket.send_multipart(parts)
                 await peer.wait_closed()
                 peer.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
 
     run_async(check())
 
@@ -360,7 +360,7 @@ def test_vanished_peer_is_detected_immediately_and_its_calls_canceled() -> None:
             await eventually(lambda: handlers.slow == 1)
             peer.close()
             await eventually(lambda: handlers.cancelled == 1, 2)
-            await eventually(lambda: not (listener.connection_count or listener.connections), 2)
+            await eventually(lambda: not (count_connections(listener) or listener.connections), 2)
 
     run_async(check())
 
@@ -382,7 +382,7 @@ def test_queued_messages_are_processed_even_when_peer_disconnect_is_detected_fir
             listener._monitor._reader.schedule_read()  # the test's own poll consumed the edge
             await eventually(lambda: not listener.connections)
             assert handlers.notified == list(range(500))
-            assert not listener.connection_count
+            assert not count_connections(listener)
 
     run_async(check())
 
@@ -394,7 +394,7 @@ def test_unresponsive_peer_is_disconnected_after_three_heartbeats() -> None:
             peer.socket.send(peer.hello)
             await peer.wait_closed()
             peer.close()
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
 
     run_async(check())
 
@@ -545,7 +545,7 @@ def test_connection_churn_leaks_nothing_and_keeps_other_connections() -> None:
                         await connection.wait_lost()
                 await bus.close()
             assert [await connection.call(ECHO, Word()) for connection in stable_connections] == [Word()] * 5
-            await eventually(lambda: listener.connection_count == len(listener.connections) == 5)
+            await eventually(lambda: count_connections(listener) == len(listener.connections) == 5)
             gc.collect()
             await eventually(lambda: open_descriptors() <= before)
             await stable.close()

@@ -18,6 +18,7 @@ from swarmbus.kit.bus.zmq_socket import ZAP_ENFORCE_DOMAIN
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.wire import frames
 from swarmbus.kit.wire.codec import encode_frame
+from tests.support.components.buses import count_connections
 from tests.support.fakes.pki import Authority
 from tests.support.running import run_async
 from tests.support.waiting import eventually
@@ -151,7 +152,7 @@ def test_unencrypted_peer_is_rejected() -> None:
             with suppress(zmq.Again):  # The peer may already be rejected, and a blocking send would never return.
                 dealer.send(encode_frame(frames.Hello(1, 1)), zmq.NOBLOCK)
             await eventually(lambda: monitor.poll(0))
-            await eventually(lambda: not listener.connection_count)
+            await eventually(lambda: not count_connections(listener))
             dealer.disable_monitor()
             monitor.close(0)
         finally:

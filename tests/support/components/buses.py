@@ -14,6 +14,7 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.bus.zmq import ZmqBus
+from swarmbus.kit.bus.zmq_listener import ZmqListener
 from swarmbus.kit.errors import InvalidArgument, NotFound, Problem
 from swarmbus.kit.messages.method import INSIDE, MANAGER, MANAGERS, NODES, OPEN, WORKER, Call, Cast, Feed, Owner
 from swarmbus.kit.model.value import Value
@@ -227,3 +228,8 @@ async def line(kind: str, directory: Path, limits: Limits | None = None, role: s
     finally:
         await client.close()
         await server.close()
+
+
+def count_connections(listener: ZmqListener) -> int:
+    """Return the number of connections, including those that haven't sent HELLO yet."""
+    return len(listener._pending) + max(len(listener._peers), len(listener._by_descriptor))

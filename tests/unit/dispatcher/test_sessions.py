@@ -171,7 +171,6 @@ def test_announced_node_restart_extends_heartbeat_deadline_by_requested_time() -
     registry = make_sessions(1.0)
     registry.register(N, NO_SESSION, SessionId("a"), 0)
     assert registry.close_session(N, SessionId("a"), 300, 1) == 301
-    assert registry.get_connected_nodes() == set()
     with pytest.raises(InvalidArgument, match="session invalid"):
         registry.record_heartbeat(N, SessionId("a"), 2)
     assert (registry.close_expired_sessions(300.9), registry.close_expired_sessions(301)) == ([], [N])

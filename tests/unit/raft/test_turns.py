@@ -93,13 +93,14 @@ def test_follower_acknowledges_entries_before_applying_them(tmp_path: Path, monk
     leader.turn()
     group.deliver(leader.me, follower.me)
     acknowledged: list[tuple[bool, int]] = []
-    group.on_send = lambda source, target, data: acknowledged.append((bool(follower.log._buffer), follower.log.syncs))
+    sync = CallSpy(follower.log._disk.sync)
+    monkeypatch.setattr(follower.log._disk, "sync", sync)
+    group.on_send = lambda source, target, data: acknowledged.append((bool(follower.log._buffer), len(sync.seen)))
     apply = CallSpy(follower.machine.apply)
     apply.probe = lambda: len(acknowledged)
     monkeypatch.setattr(follower.machine, "apply", apply)
-    before = follower.log.syncs
     follower.turn()
-    assert acknowledged == [(False, before + 1)], "the entry must be durable before it is acknowledged"
+    assert acknowledged == [(False, 1)], "the entry must be durable before it is acknowledged"
     assert all(apply.seen)
     group.close()
 

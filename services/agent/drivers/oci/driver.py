@@ -121,7 +121,7 @@ class OciController(ProcessController):
         fifo = self._directory / STARTED
         if not fifo.exists():
             os.mkfifo(fifo, 0o600)
-        descriptor = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        descriptor = os.open(fifo, os.O_RDONLY | os.O_NONBLOCK)
         try:
             handle = await super().start()
             async with TaskOwner("oci start") as owner:

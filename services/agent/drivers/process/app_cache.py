@@ -273,7 +273,7 @@ class AppCache(ImageCache):
         with self._guard:
             if not self._builds:
                 for leftover in list(self._entries.parent.glob(f"*/{PARTIAL_PREFIX}*")):
-                    _remove_directory(leftover)
+                    shutil.rmtree(leftover, ignore_errors=True)
             used = set(self.list_paths(self.list_names() | self._builds.keys())).union(*self._builds.values())
             for listing in set(self._entries.glob("*.json")) - used:
                 listing.unlink()
@@ -373,14 +373,14 @@ class AppCache(ImageCache):
             if not self._layer_path(digest, source).exists():
                 raise
             # Discard this copy, because another application's download stored the same layer in the meantime.
-            _remove_directory(partial_dir)
+            shutil.rmtree(partial_dir, ignore_errors=True)
 
     def _layer_path(self, digest: str, source: RegistryRepository) -> Path:
         return self._layers_dir / source.get_cache_key(digest).removeprefix("sha256:")
 
     def _create_partial_dir(self, folder: Path) -> Path:
         partial_dir = folder / f"{PARTIAL_PREFIX}{os.getpid()}-{threading.get_ident()}"
-        _remove_directory(partial_dir)
+        shutil.rmtree(partial_dir, ignore_errors=True)
         partial_dir.mkdir(mode=0o755)
         return partial_dir
 
@@ -538,7 +538,3 @@ def _is_worth_linking(top: Path, path: Path) -> bool:
         return False
     with path.open("rb") as file:
         return file.read(len(_SQLITE)) != _SQLITE
-
-
-def _remove_directory(path: Path) -> None:
-    shutil.rmtree(path, ignore_errors=True)

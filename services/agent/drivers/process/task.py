@@ -659,7 +659,7 @@ def keep_output_pipes_open(task_dir: Path) -> Iterator[None]:
     with contextlib.ExitStack() as held:
         for name in _PIPES:
             with contextlib.suppress(FileNotFoundError):
-                pipe = os.open(task_dir / name, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+                pipe = os.open(task_dir / name, os.O_RDONLY | os.O_NONBLOCK)
                 held.callback(os.close, pipe)
         yield
 

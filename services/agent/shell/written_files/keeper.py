@@ -41,7 +41,7 @@ from swarmbus.agent.shell.written_files.store import RETAINED_S, Destination, Re
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.task_reports import DATABASES_MAX, HEARTBEAT_DATABASE_TASKS_MAX, UnsavedDatabases
 from swarmbus.kit.model.ids import TaskId
-from swarmbus.kit.model.objects import SpecVersion, Task
+from swarmbus.kit.model.objects import SpecVersion, Task, get_spec_stack
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -94,7 +94,7 @@ def describe_task(task: Task, spec: SpecVersion, retained_at: float = 0.0) -> Re
     """Return a task's record, without paths."""
     files = WrittenFiles(
         id=task.id,
-        stack=spec.annotations.labels.get(STACK_LABEL, ""),
+        stack=get_spec_stack(spec),
         service_name=spec.annotations.name,
         slot=task.slot,
         retained_at=retained_at,
@@ -218,7 +218,7 @@ class FileKeeper:
     async def list_current(self, entry: ManagedTask) -> tuple[WrittenFiles, ...]:
         """Search a task now, and return the results for its whole stack."""
         await self.search(entry)
-        stack = entry.spec.annotations.labels.get(STACK_LABEL, "")
+        stack = get_spec_stack(entry.spec)
         for other in list(self._tasks.entries.values()):
             if other.machine.status.state.terminal and other.spec.annotations.labels.get(STACK_LABEL) == stack:
                 await self._try_to_keep(other)
@@ -316,7 +316,7 @@ class FileKeeper:
         """Run the move that a task's spec requests. Raises Temporary."""
         if entry.was_running or PROGRAM not in entry.spec.annotations.labels:
             return
-        move, stack = read_move(entry.spec.task), entry.spec.annotations.labels.get(STACK_LABEL, "")
+        move, stack = read_move(entry.spec.task), get_spec_stack(entry.spec)
         entry.may_write = False
         if not self._list_sources(entry, move):
             await self._inherit(entry)
@@ -410,7 +410,7 @@ class FileKeeper:
 
     async def _locate(self, entry: ManagedTask, location: str) -> Destination | None:
         """Return the location of a path on one of the task's own volumes for persistent paths."""
-        task, stack = entry.spec.task, entry.spec.annotations.labels.get(STACK_LABEL, "")
+        task, stack = entry.spec.task, get_spec_stack(entry.spec)
         path, driver = posixpath.join(f"/{LINKED_VOLUME}", location), self._tasks.get_driver(task.driver)
         for mount in task.container.mounts:
             is_own = mount.source in {build_mount(stack).source, build_mount(stack, mount.target).source}

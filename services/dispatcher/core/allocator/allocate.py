@@ -58,6 +58,7 @@ from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
+from swarmbus.kit.state.view import get_task_spec
 
 RETRY_S = 300.0
 """The retry interval for a service that got no free port or address. A relevant change triggers an earlier retry."""
@@ -276,7 +277,7 @@ class Allocator:
 
 
 def _get_task_network_ids(view: PlannerView, task: Task) -> tuple[NetworkId, ...]:
-    spec = view.spec(task.service_id, task.spec_version)
+    spec = get_task_spec(view, task)
     return () if spec is None else tuple(each.target for each in spec.task.networks)
 
 

@@ -8,7 +8,7 @@ from swarmbus.kit import errors
 from swarmbus.kit.model.ids import ENTROPY_BYTES, id_from_entropy
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.transaction import ConflictReason, Op, TxConflict, create
+from swarmbus.kit.state.transaction import ConflictReason, Op, TxConflict, build_remove_op, build_update_op, create
 
 ENVELOPE_BYTES = 4096
 """The maximum size of a transaction, excluding its objects."""
@@ -31,6 +31,14 @@ def derive_object_id(object_type: str, request_id: str, fresh_id: str) -> str:
 def build_idempotent_create(existing: Object | None, obj: Object) -> RequestResult:
     """Return the write that creates an object, or no write if this request already created it."""
     return RequestResult(ops=(create(obj),), obj=obj) if existing is None else RequestResult(obj=existing)
+
+
+def build_update_result(obj: Object) -> RequestResult:
+    return RequestResult(ops=(build_update_op(obj),), obj=obj)
+
+
+def build_removal_result(obj: Object) -> RequestResult:
+    return RequestResult(ops=(build_remove_op(obj),), obj=obj)
 
 
 def check_version(object_type: str, obj: Object, given: int) -> None:

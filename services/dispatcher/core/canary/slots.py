@@ -40,6 +40,7 @@ from swarmbus.kit.model.workloads.canary import (
 )
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
+from swarmbus.kit.state.view import get_task_spec
 
 STARTED_TASKS_MAX = 250
 """The maximum number of canary tasks to create in one run of the loop."""
@@ -147,7 +148,7 @@ class CanarySlotPlanner:
     def _stop_superseded_tasks(self, tasks: Sequence[Task]) -> None:
         """Stop the tasks next to a stable task that remain from a replaced canary or an unfinished update."""
         view, stable = self._view, self._stable
-        current = [t for t in tasks if is_task_up_to_date(t, stable, view.spec(t.service_id, t.spec_version))]
+        current = [t for t in tasks if is_task_up_to_date(t, stable, get_task_spec(view, t))]
         is_running = any(task.status.state is TaskState.RUNNING for task in current)
         if not current:  # The slot's oldest running task takes the role of the stable task.
             oldest = min(tasks, key=lambda task: task.status.state is not TaskState.RUNNING)

@@ -56,7 +56,7 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.backup import GROUP_BYTES_MAX, ITEM_BYTES_MAX, ITEM_OBJECTS_MAX, StoredObject
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.liveness import is_task_active
+from swarmbus.kit.model.liveness import is_task_active, is_task_live
 from swarmbus.kit.model.objects import (
     Cluster,
     Config,
@@ -388,7 +388,7 @@ def _list_finished_tasks(state: StoreState, service: Service) -> list[Task]:
         ]
     if not is_migration(service, tasks) or restores_previous_spec(service):
         return []
-    busy = {get_slot_key(task) for task in current if is_task_active(task) and not task.status.state.terminal}
+    busy = {get_slot_key(task) for task in current if is_task_live(task)}
     done = [
         task
         for task in current

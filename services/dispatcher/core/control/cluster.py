@@ -7,7 +7,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
-from swarmbus.dispatcher.core.base.results import RequestResult, check_version
+from swarmbus.dispatcher.core.base.results import RequestResult, build_update_result, check_version
 from swarmbus.dispatcher.core.control.cluster_protections import check_autolock, requests_rotation, resolve_ca_config
 from swarmbus.dispatcher.core.control.validate_root_ca import validate_root_ca
 from swarmbus.kit.errors import FailedPrecondition, Problem, reject
@@ -20,7 +20,6 @@ from swarmbus.kit.model.validation.cluster_size_limits import (
     validate_settings_size,
 )
 from swarmbus.kit.model.validation.validate import validate_cluster_spec
-from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.kit.state.view import StoreView
 
 Entropy = Callable[[int], bytes]
@@ -57,7 +56,7 @@ def update_cluster(view: StoreView, request: UpdateClusterRequest, entropy: Entr
         revoked=tuple(each for each in cluster.revoked if each.expires_at + REVOKED_GRACE_S > now),
     )
     fresh = trim_to_size_limit(fresh)
-    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
+    return build_update_result(fresh)
 
 
 def _build_join_token_limits(request: UpdateClusterRequest, now: float) -> TokenLimits:

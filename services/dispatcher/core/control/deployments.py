@@ -39,11 +39,10 @@ from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NetworkId, ServiceId
-from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.objects import Service, get_spec_stack, get_stack_name
 from swarmbus.kit.model.port_protections import build_removal_error, list_enforced_ports, list_protections_lost_in_move
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.validation.planned_writes import check_planned_counts, name_rejected_object
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction
@@ -90,7 +89,7 @@ def check_deployment(
 
 def _check_moved_ports(request: CheckDeploymentRequest, before: Iterable[ServiceSpec]) -> Slices[None]:
     """Reject a port that loses a protection by moving to another service, which no single write shows."""
-    for old in (each for each in before if each.annotations.labels.get(STACK_LABEL, "") == request.stack):
+    for old in (each for each in before if get_spec_stack(each) == request.stack):
         yield
         takers = (each.spec for each in request.services if each.spec and each.name != old.annotations.name)
         for taker in takers:

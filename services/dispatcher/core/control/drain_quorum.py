@@ -18,7 +18,7 @@ from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_node
 
 QUORUM_MEMBERS_MIN = 3
 """The number of members that a clustered service needs to tolerate the loss of one."""
@@ -65,7 +65,7 @@ def _describe_service_quorum_loss(view: StoreView, service: Service, node: Node)
 
 
 def _will_task_keep_running(view: StoreView, task: Task) -> bool:
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    node = get_task_node(view, task)
     return is_node_ready(node) and can_node_keep_tasks(node)
 
 

@@ -8,6 +8,8 @@ from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name, find
 from swarmbus.dispatcher.core.base.results import (
     RequestResult,
     build_idempotent_create,
+    build_removal_result,
+    build_update_result,
     check_version,
     derive_object_id,
 )
@@ -20,7 +22,6 @@ from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.validation.validate import CONFIG_BYTES_MAX, check_labels
 from swarmbus.kit.model.workloads.leases import LEASE_SCOPE_LABEL
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from swarmbus.kit.state.transaction_checks import list_extension_resources
 from swarmbus.kit.state.view import StoreView
 
@@ -55,7 +56,7 @@ def remove_extension(view: StoreView, extension_id: ExtensionId) -> RequestResul
     if used:
         reason, hint = f"has resources: {format_name_list(used)}", "remove them first"
         raise InvalidArgument.at("extension", reason, value=extension.name, hint=hint)
-    return RequestResult(ops=(build_remove_op(extension),), obj=extension)
+    return build_removal_result(extension)
 
 
 def create_resource(view: StoreView, spec: ResourceSpec, request_id: str, fresh_id: str) -> RequestResult:
@@ -88,13 +89,13 @@ def update_resource(view: StoreView, resource_id: ResourceId, version: int, spec
             problems.append(Problem(path=path, reason=f"cannot change from {old!r}", value=new, hint=hint))
     reject(problems)
     changed = replace(resource, spec=spec)
-    return RequestResult(ops=(build_update_op(changed),), obj=changed)
+    return build_update_result(changed)
 
 
 def remove_resource(view: StoreView, resource_id: ResourceId) -> RequestResult:
     resource = find_resource(view, resource_id)
     _check_writable(resource.spec)
-    return RequestResult(ops=(build_remove_op(resource),), obj=resource)
+    return build_removal_result(resource)
 
 
 def _check_writable(spec: ResourceSpec) -> None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.allocator.networks import build_ingress_network
 from swarmbus.dispatcher.core.allocator.subnet_pools import PoolsExhausted, allocate_ipam_ranges
 from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name, format_name_list
-from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
+from swarmbus.dispatcher.core.base.results import RequestResult, build_removal_result, derive_object_id
 from swarmbus.kit.errors import AlreadyExists, Dependents, Details, FailedPrecondition, NotFound, Problem, reject
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
 from swarmbus.kit.model.ids import NetworkId, TaskId
@@ -73,7 +73,7 @@ def remove_network(state: StoreState, request: RemoveNetworkRequest) -> RequestR
     left = sum(task is not None and blocks_network_removal(state, task) for task in holders)
     if left:
         raise FailedPrecondition(f"network {name!r} still has {left} tasks of an earlier version of their service")
-    return RequestResult(ops=(build_remove_op(network),), obj=network)
+    return build_removal_result(network)
 
 
 def find_network(view: StoreView, ref: str) -> Network:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_node, format_name_list
-from swarmbus.dispatcher.core.base.results import ENVELOPE_BYTES, RequestResult, check_version
+from swarmbus.dispatcher.core.base.results import ENVELOPE_BYTES, RequestResult, build_update_result, check_version
 from swarmbus.dispatcher.core.control.drain_quorum import describe_quorum_losses
 from swarmbus.dispatcher.core.local_volumes.bind_directories import iter_node_directories
 from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
@@ -67,7 +67,7 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
         hint = "wait for the other slots to recover, or accept the outage: swarmctl node drain --force"
         raise FailedPrecondition(f"{'; '.join(losses)}: {hint} {node.name or node.id}")
     fresh = replace(node, spec=request.spec, manager_status=None)
-    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
+    return build_update_result(fresh)
 
 
 def _check_site(node: Node, spec: NodeSpec) -> None:
@@ -114,7 +114,7 @@ def drain_and_demote_node(view: StoreView, node_id: NodeId, raft: RaftStatus | N
     if node.spec == spec:
         return RequestResult(ops=(), obj=node)
     fresh = replace(node, spec=spec)
-    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
+    return build_update_result(fresh)
 
 
 def _suggest_volume_remedy(view: StoreView, node: Node) -> str:

@@ -13,7 +13,7 @@ from msgspec.structs import asdict
 from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.liveness import is_task_active
+from swarmbus.kit.model.liveness import is_task_active, is_task_live
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import (
     Config,
@@ -22,11 +22,12 @@ from swarmbus.kit.model.objects import (
     Service,
     SpecVersion,
     Volume,
+    get_spec_stack,
     get_stack_name,
 )
 from swarmbus.kit.model.quotas import Quota
 from swarmbus.kit.model.specs import GlobalJob, Replicated, ReplicatedJob, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import FailureAction, Overlap, TaskState
 from swarmbus.kit.model.workloads.canary import can_abort_update, count_peak_canary_tasks
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
@@ -77,7 +78,7 @@ class QuotaUsageMeter:
         removed, replaced = self._stopping[quota.stack] = Counter[str](), Counter[str]()
         versions: dict[ServiceId, dict[int, SpecVersion]] = {}
         for each in self._templates:
-            if matches_any_stack(each.annotations.labels.get(STACK_LABEL, ""), (quota.stack,)):
+            if matches_any_stack(get_spec_stack(each), (quota.stack,)):
                 versions.setdefault(each.service_id, {})[each.version] = each
         for service_id, templates in versions.items():
             service = self._view.services.get(service_id)
@@ -177,7 +178,7 @@ class QuotaUsageMeter:
         held = [
             reservations[task.spec_version]
             for task in self._view.tasks_of_service(service.id).values()
-            if is_task_active(task) and not task.status.state.terminal
+            if is_task_live(task)
         ]
         count = len(held) if overlaps else min(desired, len(held))
         return Counter(

@@ -20,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
-from swarmbus.dispatcher.core.base.results import RequestResult
+from swarmbus.dispatcher.core.base.results import RequestResult, build_update_result
 from swarmbus.dispatcher.core.control.port_shares import check_port_shares, may_increase_port_usage
 from swarmbus.dispatcher.core.control.quota_usage import (
     QUICK_STOP_S,
@@ -47,20 +47,21 @@ from swarmbus.kit.model.objects import (
     SpecVersion,
     Task,
     UpdateStatus,
+    get_spec_stack,
     get_stack_name,
 )
 from swarmbus.kit.model.quotas import RESOURCES, Quota, QuotaStatus, QuotaUsage, format_amount
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec, is_global, is_job
-from swarmbus.kit.model.stacks import STACK_LABEL, is_stack_pattern, matches_any_stack
+from swarmbus.kit.model.stacks import is_stack_pattern, matches_any_stack
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.validation.cluster_size_limits import trim_to_size_limit
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table
-from swarmbus.kit.state.transaction import Action, build_update_op
+from swarmbus.kit.state.transaction import Action
 from swarmbus.kit.state.transaction_checks import is_being_updated
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 QUOTAS_MAX: Final = 256
 """The maximum number of quotas. They are stored in the cluster object, which must fit in one transaction."""
@@ -97,7 +98,7 @@ def set_quota(view: StoreView, quota: Quota) -> RequestResult:
     if len(others) >= QUOTAS_MAX:
         raise FailedPrecondition(f"cannot create more than {QUOTAS_MAX} quotas: remove one, or use a pattern")
     fresh = trim_to_size_limit(replace(cluster, quotas=tuple(sorted((*others, quota), key=lambda each: each.stack))))
-    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
+    return build_update_result(fresh)
 
 
 def remove_quota(view: StoreView, stack: str) -> RequestResult:
@@ -106,7 +107,7 @@ def remove_quota(view: StoreView, stack: str) -> RequestResult:
     fresh = replace(cluster, quotas=tuple(each for each in cluster.quotas if each.stack != stack))
     if fresh == cluster:
         raise NotFound(f"there is no quota for {stack!r}: see `swarmctl quota ls`")
-    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
+    return build_update_result(fresh)
 
 
 def list_quotas(view: StoreState) -> QuotaList:
@@ -158,8 +159,8 @@ def check_write_within_quota(state: StoreState, result: RequestResult, user: Use
 def _limit_stopping_tasks(state: StoreState, result: RequestResult) -> None:
     """Reject a write that replaces tasks while too many are stopping, or that hides a task that is slow to stop."""
     item = result.obj
-    if isinstance(item, Task) and (template := state.spec(item.service_id, item.spec_version)):
-        is_limited = any(map(limits_tasks, _find_stack_quotas(state, template.annotations.labels.get(STACK_LABEL, ""))))
+    if isinstance(item, Task) and (template := get_task_spec(state, item)):
+        is_limited = any(map(limits_tasks, _find_stack_quotas(state, get_spec_stack(template))))
         if is_limited and may_still_be_running(state, item) and get_stop_time_s(template) > QUICK_STOP_S:
             raise FailedPrecondition(
                 f"cannot remove task {item.id}: it would keep running outside its quota: use `swarmctl service update --force`"

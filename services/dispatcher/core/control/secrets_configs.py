@@ -15,6 +15,7 @@ from swarmbus.dispatcher.core.base.object_lookup import find_version, format_nam
 from swarmbus.dispatcher.core.base.results import (
     RequestResult,
     build_idempotent_create,
+    build_update_result,
     check_version,
     derive_object_id,
 )
@@ -40,13 +41,12 @@ from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
-from swarmbus.kit.model.objects import Config, Secret, Service, Task, UpdateStatus
+from swarmbus.kit.model.objects import Config, Secret, Service, Task, UpdateStatus, get_spec_stack
 from swarmbus.kit.model.retained_objects import check_label_change
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.secret_fingerprints import without_rejected_fingerprint
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.validate import validate_label_update
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
@@ -60,7 +60,7 @@ def use_latest_secrets_and_configs(view: StoreView, spec: ServiceSpec) -> Servic
     A superseded version isn't safe to use, because it can be deleted at any time. The exception is a service that a
     rollback creates again. It keeps the configs that the rollback restores, and its secrets' versions may be gone.
     """
-    retained = get_stack_history().find_rollback_configs(view, spec.annotations.labels.get(STACK_LABEL, ""))
+    retained = get_stack_history().find_rollback_configs(view, get_spec_stack(spec))
     if retained is not None:
         spec = _replace_deleted_secret_versions(view, spec)
     return use_latest_versions(view, CONFIGS, use_latest_versions(view, SECRETS, spec), retained or ())
@@ -121,7 +121,7 @@ def update_secret_or_config(
     annotations = Annotations(name=payload.name, labels=labels)
     check_label_change(kind.noun, payload.spec.annotations, annotations)
     fresh = replace(payload, spec=replace(payload.spec, annotations=annotations))
-    return RequestResult(ops=(build_update_op(fresh),), obj=fresh)
+    return build_update_result(fresh)
 
 
 def remove_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT], object_id: str) -> RequestResult:

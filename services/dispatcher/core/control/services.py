@@ -8,7 +8,13 @@ from functools import cache
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task
-from swarmbus.dispatcher.core.base.results import ENVELOPE_BYTES, RequestResult, check_version, derive_object_id
+from swarmbus.dispatcher.core.base.results import (
+    ENVELOPE_BYTES,
+    RequestResult,
+    build_removal_result,
+    check_version,
+    derive_object_id,
+)
 from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_system_task_rules
 from swarmbus.dispatcher.core.control.certificate_orders import acme_setup_problems, too_many_orders
 from swarmbus.dispatcher.core.control.networks import (
@@ -93,7 +99,7 @@ from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_sa
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
 from swarmbus.kit.model.workloads.system_tasks import is_temporary_service, redeclare_system_task
 from swarmbus.kit.state.state import StoreState
-from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
+from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_update_op, create
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
 
@@ -173,7 +179,7 @@ def remove_service(view: StoreView, request: RemoveServiceRequest) -> RequestRes
     service = find_service(view, request.service_id)
     if is_retained(service.spec.annotations):
         raise build_retained_error("remove", "service", service.spec.annotations)
-    return RequestResult(ops=(build_remove_op(service),), obj=service)
+    return build_removal_result(service)
 
 
 def compute_service_status(state: StoreState, service: Service) -> ServiceStatus:
@@ -501,7 +507,7 @@ def _validate_reference(noun: str, index: int, given: str, found: Named | None) 
 def remove_task(view: StoreView, request: RemoveTaskRequest) -> RequestResult:
     """Return the write that deletes a task in any state. The orchestrator creates a new task for its slot."""
     task = find_task(view, request.task_id)
-    return RequestResult(ops=(build_remove_op(task),), obj=task)
+    return build_removal_result(task)
 
 
 def manager_port_conflicts(spec: ServiceSpec, before: ServiceSpec | None, raft: RaftStatus | None) -> Iterable[Problem]:

@@ -13,6 +13,8 @@ from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name
 from swarmbus.dispatcher.core.base.results import (
     RequestResult,
     build_idempotent_create,
+    build_removal_result,
+    build_update_result,
     check_version,
     derive_object_id,
 )
@@ -27,7 +29,6 @@ from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.volumes import GROUP, AccessMode, CapacityRange, VolumeSpec
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.validation.validate import validate_label_update
-from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from swarmbus.kit.state.view import StoreView
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
@@ -78,7 +79,7 @@ def update_volume(view: StoreView, volume_id: VolumeId, version: int, spec: Volu
         raise InvalidArgument.at("spec", "changes an immutable field", hint=hint)
     reject(list_limit_problems(spec, volume.spec) or validate_label_update(spec.annotations.labels))
     changed = replace(volume, spec=fresh)
-    return RequestResult(ops=(build_update_op(changed),), obj=changed)
+    return build_update_result(changed)
 
 
 def remove_volume(view: StoreView, volume_id: VolumeId, *, force: bool) -> RequestResult:
@@ -93,7 +94,7 @@ def remove_volume(view: StoreView, volume_id: VolumeId, *, force: bool) -> Reque
         if any(each.type is MountType.CLUSTER and each.source.lower() in sources for each in mounts):
             raise build_retained_volume_error(volume.name, service)
     if force:
-        return RequestResult(ops=(build_remove_op(volume),), obj=volume)
+        return build_removal_result(volume)
     users = sorted(
         task.id
         for task in view.tasks.values()
@@ -104,7 +105,7 @@ def remove_volume(view: StoreView, volume_id: VolumeId, *, force: bool) -> Reque
     pending_removal = replace(volume, pending_delete=True)
     if may_have_original_data(view.cluster, volume):  # The removal can outlast the rehearsal's pauses.
         pending_removal = with_original_data(pending_removal)
-    return RequestResult(ops=(build_update_op(pending_removal),), obj=pending_removal)
+    return build_update_result(pending_removal)
 
 
 def validate_volume_spec(spec: VolumeSpec) -> tuple[Problem, ...]:

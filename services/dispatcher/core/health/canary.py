@@ -47,7 +47,7 @@ def find_canary_stall(view: PlannerView, service: Service, loop: CanaryLoop | No
     yield Issue(about=f"service {service.name}", state="canary stalled", waits_for=waits_for, **remedy.fields)
 
 
-def explain_canary(view: PlannerView, service: Service, loop: CanaryLoop | None, now: float) -> Iterator[str]:
+def explain_canary(service: Service, loop: CanaryLoop | None, now: float) -> Iterator[str]:
     """Yield notes on how the canary compares with the stable version, or on the limits of the last canary's result."""
     status, canary, step = service.update_status, get_canary_status(service), get_canary_step(service)
     if canary is None or step is None:

@@ -56,6 +56,7 @@ from swarmbus.kit.model.workloads.completion import (
     is_migration,
 )
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code
+from swarmbus.kit.state.view import get_task_node, get_task_spec
 
 EXITED_WITH_ZERO = "exited with code 0"
 CRASH_LOOP_ATTEMPTS_MIN = 3
@@ -182,7 +183,7 @@ _RESTART_NODE_REMEDY: Final = "restart the node; remove it only if the node and 
 
 def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now: float) -> Issue | None:
     state, since = task.status.state, get_task_finish_time(task)
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    node = get_task_node(view, task)
     if not is_node_ready(node):
         message = _describe_node_wait(node, task)
         if (until := job_reschedule_time(view, task, now)) > now:
@@ -219,7 +220,7 @@ def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now
 
 def diagnose_engine_wait(view: PlannerView, task: Task, node: Node) -> Issue | None:
     """Return a finding if a task is a container on a node whose Docker engine is down."""
-    template = view.spec(task.service_id, task.spec_version) if is_engine_down(node) else None
+    template = get_task_spec(view, task) if is_engine_down(node) else None
     if template is None or template.task.driver != ENGINE_DRIVER:
         return None
     name = node.name or node.id
@@ -235,7 +236,7 @@ def list_predecessors(view: PlannerView, task: Task) -> list[Task]:
     slot, service = view.get_slot_tasks(task.service_id, get_slot_key(task)), view.services.get(task.service_id)
 
     def is_current(each: Task) -> bool:
-        template = view.spec(each.service_id, each.spec_version)
+        template = get_task_spec(view, each)
         return service is None or template is None or is_same_code(template, service.spec)
 
     others = (each for each in reversed(slot) if each.id != task.id)
@@ -285,7 +286,7 @@ def _why_start_delayed(view: PlannerView, service: Service, task: Task, now: flo
 
 def _node_down_at_exit(view: PlannerView, task: Task) -> Node | None:
     """Return the task's node if it was down when the task exited, as in a power outage. The task is not at fault."""
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    node = get_task_node(view, task)
     if not is_node_ready(node):
         return None
     known_for_s = task.status.applied_at - node.status.since
@@ -293,7 +294,7 @@ def _node_down_at_exit(view: PlannerView, task: Task) -> Node | None:
 
 
 def _diagnose_stopping_task(view: PlannerView, task: Task) -> Issue | None:
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    node = get_task_node(view, task)
     since = task.meta.updated_at
     reason = f" ({task.reason})" if task.reason else ""
     if task.status.state < TaskState.ASSIGNED:

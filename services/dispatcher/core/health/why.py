@@ -122,7 +122,7 @@ def why(context: IssueContext, ref: str) -> WhyReply:
         reply = replace(reply, is_access_change_pending=context.is_access_change_pending(obj.id))
         notes = (
             *describe_active_operations(context, subject=obj.name),
-            *explain_canary(view, obj, context.canaries, now),
+            *explain_canary(obj, context.canaries, now),
             *explain_scaling(view, obj, context.autoscaler, now),
             *explain_limited_ports(context, obj),
             *(*part.describe_service(context, obj) for part in load_parts(HealthPart)),

@@ -63,7 +63,7 @@ from swarmbus.kit.model.syntax.wildcards import extract_slot_number
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
 from swarmbus.kit.model.workloads.writers import locate_database
-from swarmbus.kit.state.view import StoreView, get_node_name
+from swarmbus.kit.state.view import StoreView, get_node_name, get_task_spec
 
 NEW_SERVICE_S: Final = 60.0
 """How long a new service doesn't count as a user of a deleted volume, unless it has started on the volume's node.
@@ -216,7 +216,7 @@ def find_last_used_node(view: StoreView, tasks: Iterable[Task], key: VolumeKey) 
     """
     newest_first = sorted(tasks, key=lambda task: task.meta.created_at)[::-1]
     for task in sorted(newest_first, key=lambda task: not _has_served(task)):
-        template = view.spec(task.service_id, task.spec_version)
+        template = get_task_spec(view, task)
         if task.node_id is None or template is None:
             continue
         if any(mounted.key == key for mounted in list_slot_volume_mounts(template, task.service_id, task.slot)):
@@ -279,7 +279,7 @@ def list_reserved_nodes(view: StoreView, task: Task) -> list[NodeId]:
 
     With one task per node, it could otherwise take a node while that node's own slot restarts, and so lock that slot out.
     """
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     if template is None or template.task.placement.max_replicas != 1:
         return []
     sources = (each.source for each in template.task.container.mounts if each.source.endswith(SLOT_SUFFIX))
@@ -307,7 +307,7 @@ def find_tasks_using_volume(view: StoreView, node_id: NodeId, key: VolumeKey) ->
     """Yield the tasks that have a node's copy of a volume mounted, or are about to."""
     node = view.nodes.get(node_id)
     for task in view.tasks_of_node(node_id).values():
-        template = view.spec(task.service_id, task.spec_version)
+        template = get_task_spec(view, task)
         if node is None or task.status.state.terminal or template is None or not template.task.container.mounts:
             continue
         if any(mounted.key == key for mounted in iter_local_volume_mounts(task, template, node)):
@@ -382,7 +382,7 @@ def is_waiting_for_pinned_node(view: StoreView, task: Task) -> bool:
     if not task.slot or task.node_id is None:
         return False
     node, service = view.nodes.get(task.node_id), view.services.get(task.service_id)
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     if node is None or service is None or template is None:
         return False
     if is_standalone(template.task):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmbus.dispatcher.core.local_volumes import affinity
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_node
 
 
 def list_pinned_volumes(
@@ -29,7 +29,7 @@ def list_required_volumes(view: StoreView, task: Task, spec: SpecVersion) -> tup
 
     This includes tasks that don't follow the pin, such as those of a global service.
     """
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    node = get_task_node(view, task)
     if node is None or not spec.task.container.mounts or not affinity.is_pinning_enabled(view):
         return ()
     volumes = (view.find_pinned_volume(each.key) for each in affinity.iter_local_volume_mounts(task, spec, node))

@@ -19,7 +19,7 @@ from swarmbus.kit.model.scaling_specs import ScaleStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 WAKE_WAIT_S: Final = 300.0
 """How long a copy waits for the service's task. It then starts anyway, so that its hook reports the failure."""
@@ -68,7 +68,7 @@ def count_replicas_for_hooks(view: StoreView, service: Service) -> int:
 
 def _find_hook_volume(view: StoreView, task: Task) -> VolumeKey | None:
     """Return the volume that a task copies, if the copy has hooks."""
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     copy = None if template is None else template.task.copies
     return get_volume_key(copy) if copy is not None and (copy.before or copy.after) else None
 

@@ -25,7 +25,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import may_have_started
 from swarmbus.kit.model.data_mounts import expand_slot_path
 from swarmbus.kit.model.extensions import DIRECTORIES_KIND
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.liveness import is_task_active, is_task_running
+from swarmbus.kit.model.liveness import is_task_live, is_task_running
 from swarmbus.kit.model.objects import Resource, Service, SpecVersion, Task, get_stack_name
 from swarmbus.kit.model.specs import Mount, ServiceSpec, is_global
 from swarmbus.kit.model.states import MountType, TaskState
@@ -40,7 +40,7 @@ from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.model.workloads.writers import has_anti_affinity, is_turned_off
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import StoreView, get_node_name
+from swarmbus.kit.state.view import StoreView, get_node_name, get_task_spec
 
 RECORD_LENGTH_MAX: Final = 200_000
 """The approximate size limit of a record. The paths that were added first are dropped first."""
@@ -108,7 +108,7 @@ def _may_join(view: StoreView, service: Service, other: Service, use: DirectoryU
 
 
 def list_task_directories(view: StoreView, task: Task) -> list[RequiredDirectory]:
-    service, template = view.services.get(task.service_id), view.spec(task.service_id, task.spec_version)
+    service, template = view.services.get(task.service_id), get_task_spec(view, task)
     return [] if service is None else list_slot_directories(view, service, task.slot, template)
 
 
@@ -247,7 +247,7 @@ def _takes_over(view: PlannerView, task: Task, old: DirectoryUse, *, is_exclusiv
         return old.node_id != task.node_id
     # Just after a scale-down to one replica, the other replicas are still running with their own directories.
     owners = view.get_slot_tasks(task.service_id, old.slot)
-    return is_exclusive and not any(is_task_active(each) and not each.status.state.terminal for each in owners)
+    return is_exclusive and not any(is_task_live(each) for each in owners)
 
 
 def _limit_size(uses: dict[str, DirectoryUse]) -> dict[str, DirectoryUse]:

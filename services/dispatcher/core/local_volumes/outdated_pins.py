@@ -19,7 +19,7 @@ from swarmbus.kit.model.liveness import is_task_active, is_task_on_node
 from swarmbus.kit.model.objects import LocalVolume, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import get_requested_pinning, get_volume_key
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 
 def iter_unpinned_writers(view: StoreView, pinned: LocalVolume, tasks: Iterable[Task]) -> Iterator[Task]:
@@ -29,7 +29,7 @@ def iter_unpinned_writers(view: StoreView, pinned: LocalVolume, tasks: Iterable[
         is_writing = is_task_active(task) and is_task_on_node(task)
         if task.node_id == pinned.node_id or not is_writing or is_node_lost(view, task.node_id):
             continue
-        service, template = view.services.get(task.service_id), view.spec(task.service_id, task.spec_version)
+        service, template = view.services.get(task.service_id), get_task_spec(view, task)
         if service is None or template is None:
             continue
         for mounted in list_slot_volume_mounts(template, service.id, task.slot):

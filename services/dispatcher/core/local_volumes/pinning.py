@@ -64,7 +64,7 @@ from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task, i
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_on_node
+from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_live, is_task_on_node
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import ServiceSpec, is_global
 from swarmbus.kit.model.states import TaskState
@@ -82,7 +82,7 @@ from swarmbus.kit.model.storage.local_volumes import (
 from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 WRITES_MAX = 256
 """The maximum number of one node's volumes to write to the store at a time. The rest are written later."""
@@ -249,12 +249,12 @@ class VolumePinningLoop:
         """Index a task by the volumes that it mounts, and return those volumes."""
         task = new or old
         assert task is not None
-        template = view.spec(task.service_id, task.spec_version)
+        template = get_task_spec(view, task)
         if template is None or not task.slot:
             return []
         keys = [mounted.key for mounted in list_slot_volume_mounts(template, task.service_id, task.slot)]
         for key in keys:
-            if new is not None and (is_task_on_node(new) or (is_task_active(new) and not new.status.state.terminal)):
+            if new is not None and (is_task_on_node(new) or (is_task_live(new))):
                 self._users.setdefault(key, {})[new.id] = None
             else:
                 remove_from_index(self._users, key, task.id)
@@ -275,7 +275,7 @@ class VolumePinningLoop:
 
     def get_required_placement(self, view: PlannerView, service: Service, task: Task, now: float) -> VolumePlacement:
         """Return the placement that a new task's volumes require."""
-        template = view.spec(task.service_id, task.spec_version)
+        template = get_task_spec(view, task)
         if template is None or not may_use_local_volume(template.task) or is_global(service.spec):
             return UNPINNED
         volumes = find_slot_pinned_volumes(view, service, task.slot, template)
@@ -534,7 +534,7 @@ class VolumePinningLoop:
         name = (task.service_id, task.spec_version, task.slot)
         found = self._mounts.get(name)
         if found is None:
-            template = view.spec(task.service_id, task.spec_version)
+            template = get_task_spec(view, task)
             mounts = () if template is None else list_slot_volume_mounts(template, task.service_id, task.slot)
             found = self._mounts[name] = {}
             for each in mounts:

@@ -14,6 +14,7 @@ from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.backup_messages import was_stopped_for_backup
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.state.view import get_task_node, get_task_spec
 
 
 class VolumePlacement(Value, frozen=True, kw_only=True):
@@ -59,10 +60,10 @@ def get_move_task_placement(
 
 def is_backup_on_paused_node(view: PlannerView, task: Task) -> bool:
     """Return whether a task backs up a paused node's volume, or replaces the task that such a backup stopped."""
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    node = get_task_node(view, task)
     if node is None or node.spec.availability is not Availability.PAUSE or not is_node_ready(node):
         return False
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     if template is not None and template.task.copies is not None:
         return template.task.copies.is_backup
     last = find_predecessor(view.get_slot_tasks(task.service_id, get_slot_key(task)), task)

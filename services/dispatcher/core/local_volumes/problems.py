@@ -51,7 +51,7 @@ from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
-from swarmbus.kit.model.liveness import is_node_up, is_task_active
+from swarmbus.kit.model.liveness import is_node_up, is_task_active, is_task_live
 from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
 from swarmbus.kit.model.specs import is_global
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
@@ -68,7 +68,7 @@ from swarmbus.kit.model.status.remedy import (
 from swarmbus.kit.model.storage.local_volumes import UNKNOWN_NODE, VolumeKey, get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.scaling import is_asleep
-from swarmbus.kit.state.view import StoreView, get_node_name
+from swarmbus.kit.state.view import StoreView, get_node_name, get_task_node, get_task_spec
 
 PROBLEMS_MAX = 100
 
@@ -126,7 +126,7 @@ def _blocked_task_problems(view: StoreView) -> Iterator[VolumeProblem]:
     """Yield the volume problems that block tasks. Tasks of a service that have the same problem are grouped."""
     found: dict[tuple[str, str], tuple[Service, list[LocalVolume], list[str]]] = {}
     for service, task in _tasks_with_mounts(view):
-        node = None if task.node_id is None else view.nodes.get(task.node_id)
+        node = get_task_node(view, task)
         if task.status.state is TaskState.NEW or (task.node_id is not None and not can_node_keep_tasks(node)):
             volumes = find_task_pinned_volumes(view, service, task)
             problem = describe_volume_wait_reason(view, volumes) if volumes else ""
@@ -226,7 +226,7 @@ def _tasks_with_mounts(view: StoreView) -> Iterator[tuple[Service, Task]]:
     for service in view.services.values():
         if any(spec.task.container.mounts for spec in view.get_spec_versions(service.id).values()):
             for task in view.tasks_of_service(service.id).values():
-                if is_task_active(task) and not task.status.state.terminal:
+                if is_task_live(task):
                     yield service, task
 
 
@@ -237,13 +237,13 @@ def _node_down_since(view: StoreView, volume: LocalVolume) -> float:
 
 
 def find_task_pinned_volumes(view: StoreView, service: Service, task: Task) -> list[LocalVolume]:
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     return [] if template is None or not task.slot else find_slot_pinned_volumes(view, service, task.slot, template)
 
 
 def _diagnose_unpinned_volumes(view: StoreView, service: Service, task: Task) -> VolumeWaitReason | None:
     """Return the reason that a new task waits for a volume that has no pin: a restore, a stale copy, or several copies."""
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     if template is None or not task.slot or task.status.state is not TaskState.NEW or is_global(service.spec):
         return None
     for key in list_volumes_to_pin(view, service, task.slot, template):

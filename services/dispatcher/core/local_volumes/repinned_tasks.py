@@ -18,7 +18,7 @@ from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Task
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.state.view import get_node_name
+from swarmbus.kit.state.view import get_node_name, get_task_spec
 
 
 def replace_repinned_task(
@@ -27,7 +27,7 @@ def replace_repinned_task(
     """Return the stopped task and its replacement, or nothing if the task can start. A job's task isn't replaced."""
     if not is_task_active(task) or not TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING:
         return ()
-    service, template = view.services.get(task.service_id), view.spec(task.service_id, task.spec_version)
+    service, template = view.services.get(task.service_id), get_task_spec(view, task)
     if service is None or template is None or is_job(service.spec):
         return ()
     volumes = find_slot_pinned_volumes(view, service, task.slot, template)

@@ -61,7 +61,7 @@ from swarmbus.kit.model.workloads.constraints import has_returned
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task, find_system_volume
 from swarmbus.kit.state.transaction import OPS_MAX, Op, build_remove_op, build_update_op, create
-from swarmbus.kit.state.view import StoreView, get_node_name
+from swarmbus.kit.state.view import StoreView, get_node_name, get_task_node, get_task_spec
 
 VOLUME_ABANDONED_ERROR = "the task's volume was abandoned"
 
@@ -356,8 +356,8 @@ def _iter_volume_mounts(view: StoreView) -> Iterator[_TaskVolumeMount]:
         if not any(spec.task.container.mounts for spec in view.get_spec_versions(service.id).values()):
             continue
         for task in view.tasks_of_service(service.id).values():
-            node = None if task.node_id is None else view.nodes.get(task.node_id)
-            template = view.spec(task.service_id, task.spec_version)
+            node = get_task_node(view, task)
+            template = get_task_spec(view, task)
             if node is None or template is None or not is_task_on_node(task):
                 continue
             for mounted in iter_local_volume_mounts(task, template, node):

@@ -11,6 +11,7 @@ from functools import cached_property
 from swarmbus.dispatcher.core.local_volumes.affinity import is_volume_unpinned, max_concurrent_tasks
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Object, Service
 from swarmbus.kit.model.specs import ServiceSpec
@@ -108,11 +109,11 @@ def find_server(view: StoreView, service: Service) -> Server | None:
 
 
 def index_writers(view: StoreView, services: Iterable[Service]) -> Writers:
-    writers: dict[DataSource, list[Server]] = {}
-    for server in filter(None, (find_server(view, each) for each in services)):
-        for data in server.files.all_data:
-            writers.setdefault(data, []).append(server)
-    return writers
+    return group_values(
+        (data, server)
+        for server in filter(None, (find_server(view, each) for each in services))
+        for data in server.files.all_data
+    )
 
 
 def list_conflicts(server: Server, writers: Writers) -> Iterator[Service]:

@@ -119,7 +119,12 @@ class ReportIntake:
         # Skip repetitions, because a value that rises above 0 makes the autoscaler check every service.
         for value in {(each.task_id, each.name): each for each in heartbeat.metrics[:METRIC_COMMANDS_MAX]}.values():
             task = self._state.tasks.get(value.task_id)
-            if task is None or task.node_id != node or not _is_unfinished(task) or not math.isfinite(value.value):
+            if (
+                task is None
+                or task.node_id != node
+                or task.status.state > TaskState.RUNNING
+                or not math.isfinite(value.value)
+            ):
                 continue
             service = self._state.services.get(task.service_id)
             if service is not None and value.name in service.spec.metrics:
@@ -174,14 +179,10 @@ class ReportIntake:
         if found is None:
             tasks = self._state.tasks.get_node_tasks(node).values().iter_task_summaries()
             found = self._node_services[node] = frozenset(
-                service_id for task, service_id, _ in tasks if _is_unfinished(task)
+                service_id for task, service_id, _ in tasks if task.status.state <= TaskState.RUNNING
             )
         return found
 
 
 def _is_plausible(duration_s: float) -> bool:
     return DURATION_MIN_S <= duration_s <= DURATION_MAX_S
-
-
-def _is_unfinished(task: Task) -> bool:
-    return task.status.state <= TaskState.RUNNING

@@ -38,6 +38,7 @@ from swarmbus.kit.model.workloads.task_reports import (
     sanitize_status_text,
 )
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
+from swarmbus.kit.state.view import get_task_node, get_task_spec
 
 FAILING, STALE = ":failing", ":stale"
 """The keys in ``ReceivedResult.since`` that aren't warnings. No warning's code has a colon."""
@@ -133,7 +134,7 @@ class TaskReports:
 
     def list_reports(self, service: Service, now: float) -> Iterator[TaskReport]:
         for task, received in self.list_results(service.id):
-            result, node = received.result, self._state.nodes.get(task.node_id or NodeId(""))
+            result, node = received.result, get_task_node(self._state, task)
             if result.report is None or node is None:
                 continue
             is_down = node.status.state not in {NodeState.READY, NodeState.UNKNOWN}
@@ -150,7 +151,7 @@ class TaskReports:
 
 def has_status_command(state: StoreState, task: Task) -> bool:
     """Return whether a task has a status command, and is neither stopped nor stopping."""
-    template = state.spec(task.service_id, task.spec_version)
+    template = get_task_spec(state, task)
     return _is_serving(task) and template is not None and bool(get_status_command(template.task))
 
 

@@ -34,6 +34,7 @@ from swarmbus.kit.model.workloads.standalone_containers import is_standalone
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction_checks import is_being_updated
+from swarmbus.kit.state.view import get_task_spec
 
 
 class ConstraintEnforcer:
@@ -98,7 +99,7 @@ def tasks_to_evict(view: PlannerView, node: Node) -> Iterator[tuple[Task, str]]:
     nano_cpus, memory_bytes = reservable_resources(have, _overcommit_factors(view.cluster))
     taken: Counter[str] = Counter()
     for task in sorted(tasks, key=lambda task: (task.meta.created_at or float("inf"), task.id)):
-        spec = view.spec(task.service_id, task.spec_version)
+        spec = get_task_spec(view, task)
         # While a container engine is down, the node doesn't report the engine's labels and devices. Skip the checks
         # that depend on them, so that the engine's tasks keep running.
         is_driver_reported = spec is None or spec.task.driver in node.description.drivers
@@ -125,7 +126,7 @@ def tasks_to_evict(view: PlannerView, node: Node) -> Iterator[tuple[Task, str]]:
 
 def _can_move(view: PlannerView, task: Task, condition: NodeCondition) -> bool:
     """Return whether a task that a node condition affects can safely start on another node instead."""
-    service, spec = view.services.get(task.service_id), view.spec(task.service_id, task.spec_version)
+    service, spec = view.services.get(task.service_id), get_task_spec(view, task)
     if service is None or spec is None or is_global(service.spec) or spec.task.copies is not None:
         return False
     if task.status.state is TaskState.RUNNING or is_tied_to_volume(view, service, task.slot, spec):
@@ -148,7 +149,7 @@ def _meets_constraints(view: PlannerView, node: Node, task: Task) -> bool:
     it may be the service's only running task.
     """
     service = view.services.get(task.service_id)
-    spec = view.spec(task.service_id, task.spec_version)
+    spec = get_task_spec(view, task)
     if spec is not None and (service is None or is_being_updated(service)):
         template = spec.task
     elif service is not None:

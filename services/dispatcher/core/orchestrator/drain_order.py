@@ -28,6 +28,7 @@ from swarmbus.kit.model.liveness import is_task_active, is_task_serving
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Global, is_global, is_job
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.kit.state.view import get_task_node
 
 DRAIN_WAIT_S = 300.0
 """How long a drain waits for a running job to finish, or for a replacement to start."""
@@ -56,7 +57,7 @@ class DrainOrder:
 
     def request_turn(self, view: PlannerView, service: Service, task: Task, now: float) -> float:
         """Return the time until which a task stays on its unusable node. If that has passed, the caller must move it."""
-        node = None if task.node_id is None else view.nodes.get(task.node_id)
+        node = get_task_node(view, task)
         is_running = is_task_serving(task)
         if node is None or node.status.state not in {NodeState.READY, NodeState.UNKNOWN} or not is_running:
             return 0.0

@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_node_up, is_task_active
 from swarmbus.kit.model.objects import Node, Service, Task
@@ -146,10 +147,7 @@ def _find_duplicate_tasks(slot: Mapping[TaskId, Task]) -> Iterable[Task]:
 
     For each spec version, the task that is furthest along is retained.
     """
-    by_version: dict[int, list[Task]] = {}
-    for task in slot.values():
-        if is_task_active(task):
-            by_version.setdefault(task.spec_version, []).append(task)
+    by_version = group_values((task.spec_version, task) for task in slot.values() if is_task_active(task))
     for tasks in by_version.values():
         best = max(tasks, key=lambda task: (not task.status.state.terminal, task.status.state, -task.meta.created_at))
         yield from (task for task in tasks if task is not best)

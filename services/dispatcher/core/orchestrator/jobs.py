@@ -32,7 +32,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 )
 from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.liveness import is_task_active
+from swarmbus.kit.model.liveness import is_task_active, is_task_live
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.paused_activities import get_schedule_activity, is_paused
 from swarmbus.kit.model.specs import CronSchedule, GlobalJob, ReplicatedJob, is_job
@@ -113,7 +113,7 @@ class JobLoop(FilteredServiceLoop):
             if slot_node is not None and satisfies_all_constraints(slot_node, constraints):
                 continue
             for task in slot.values():
-                if is_task_active(task) and not task.status.state.terminal:
+                if is_task_live(task):
                     yield AtomicWriteStep(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN),))
 
 
@@ -133,7 +133,7 @@ def _stop_redundant_tasks(service: Service, slot: Slot) -> Iterable[AtomicWriteS
     current = [task for task in slot.values() if task.job_iteration == get_job_iteration(service)]
     if any(task.status.state is TaskState.COMPLETE for task in current):
         for task in current:
-            if is_task_active(task) and not task.status.state.terminal:
+            if is_task_live(task):
                 yield AtomicWriteStep(key=service.id, puts=(with_desired_state(task, TaskState.SHUTDOWN),))
 
 

@@ -21,6 +21,7 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.workloads.leases import get_lease_scope, has_lease, is_routed_to_holder
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
+from swarmbus.kit.state.view import get_task_node, get_task_spec
 
 
 def find_replaceable_slots(view: PlannerView, service: Service, progress: Progress) -> frozenset[SlotKey] | None:
@@ -61,7 +62,7 @@ def _find_outdated_serving_tasks(view: PlannerView, service: Service) -> dict[Sl
 
 
 def _get_task_scope(view: PlannerView, task: Task) -> str | None:
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     return None if template is None else get_lease_scope(template.task)
 
 
@@ -77,5 +78,5 @@ def _describe_missing_slots(view: PlannerView, service: Service, own: SlotKey) -
 
 def _is_known_to_run(view: PlannerView, task: Task) -> bool:
     """After a leader change, the task of the failed leader's node still appears to be running, so the node must be ready."""
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    node = get_task_node(view, task)
     return is_task_running(task) and is_node_ready(node)

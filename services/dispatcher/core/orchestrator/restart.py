@@ -74,7 +74,7 @@ from swarmbus.dispatcher.core.tasks.replacement import (
     plan_task_replacement,
 )
 from swarmbus.kit.model.ids import ServiceId, TaskId
-from swarmbus.kit.model.liveness import is_task_active, is_task_serving
+from swarmbus.kit.model.liveness import is_task_active, is_task_live, is_task_serving
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Service, Task
 from swarmbus.kit.model.specs import Resources, is_job
 from swarmbus.kit.model.states import Availability, NodeState, PublishMode, TaskState
@@ -82,6 +82,7 @@ from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction_checks import is_being_updated
+from swarmbus.kit.state.view import get_task_node, get_task_spec
 
 STOP_WAIT_S = 60.0
 """The maximum time that a replacement waits for its predecessor to stop, after the restart delay."""
@@ -267,7 +268,7 @@ def _shares_claims(view: PlannerView, task: Task, other: Task) -> bool:
     """Return whether a task may have been staged on the host port, volume, or reservation of a stopping task."""
     if is_task_active(other) or needs_no_stop(other):
         return False
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     if template is None or task.node_id != other.node_id or task.status.state < TaskState.ASSIGNED:
         return False
     has_port = any(port.publish_mode is PublishMode.HOST and port.published_port for port in template.endpoint.ports)
@@ -282,12 +283,12 @@ def _waits_for_dependency(view: PlannerView, service: Service, task: Task) -> bo
 
 def _is_running_or_due_to_run(task: Task) -> bool:
     """Return whether a task occupies its slot. A task that is rejected early does so until its restart delay ends."""
-    return task.desired_state is TaskState.READY or (is_task_active(task) and not task.status.state.terminal)
+    return task.desired_state is TaskState.READY or (is_task_live(task))
 
 
 def _can_start_replacement_first(view: PlannerView, service: Service, task: Task, now: float) -> bool:
     """Return whether a task that must leave its node can keep running until its replacement runs."""
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     return (
         starts_first(service.spec, service.spec.update)
         and bool(task.slot)
@@ -303,7 +304,7 @@ def job_reschedule_time(view: PlannerView, task: Task, now: float) -> float:
 
     The start of a drain isn't stored, so its wait counts from the node's last change.
     """
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    node = get_task_node(view, task)
     if node is None or task.desired_state is not TaskState.COMPLETE or task.status.state.terminal:
         return 0.0
     is_down, is_drained = node.status.state is NodeState.DOWN, node.spec.availability is Availability.DRAIN

@@ -36,6 +36,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.workloads.writers import map_written_data
+from swarmbus.kit.state.view import get_task_spec
 
 
 class StagingPlan(Struct):
@@ -121,7 +122,7 @@ class _HeldTasks:
             return False
         if get_status_reason(task.status).code is ReasonCode.WAITING_FOR_ADDRESS:
             return any(each.networks for each in old) and not self._has_unmet_dependencies
-        templates = filter(None, (self._view.spec(each.service_id, each.spec_version) for each in old))
+        templates = filter(None, (get_task_spec(self._view, each) for each in old))
         if all(map_written_data(each).keys() <= map_written_data(self._service.spec).keys() for each in templates):
             return False
         self.gives_up_data = True

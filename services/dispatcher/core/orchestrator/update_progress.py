@@ -46,6 +46,7 @@ from swarmbus.kit.model.workloads.completion import (
 )
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
+from swarmbus.kit.state.view import get_task_node, get_task_spec
 
 
 class SlotProgress(Struct, frozen=True, kw_only=True):
@@ -514,7 +515,7 @@ class TaskSpecMatcher:
             return True
         verdict = self._verdicts.get(task.spec_version)
         if verdict is None:
-            spec = self._view.spec(task.service_id, task.spec_version)
+            spec = get_task_spec(self._view, task)
             verdict = self._verdicts[task.spec_version] = _compare_with_current_spec(spec, self._service)
         if verdict.essential:
             return False
@@ -522,7 +523,7 @@ class TaskSpecMatcher:
         if verdict.credentials and not prepared:
             return False
         if verdict.placement:
-            node = None if task.node_id is None else self._view.nodes.get(task.node_id)
+            node = get_task_node(self._view, task)
             return node is not None and self.can_run_on_node(node)
         return True
 

@@ -81,6 +81,7 @@ from swarmbus.kit.model.workloads.system_tasks import StackImageStore, classify_
 from swarmbus.kit.state.state import StoreState, get_changed_object
 from swarmbus.kit.state.tables import TABLE_OF, decode_object
 from swarmbus.kit.state.transaction import Action, Op, build_update_op, create
+from swarmbus.kit.state.view import get_task_spec
 
 _NO_SPEC = ServiceSpec(annotations=Annotations())
 _NETWORK_DRIVERS = (DriverConfig(), DriverConfig(name=BRIDGE), DriverConfig(name=OVERLAY))
@@ -239,7 +240,7 @@ class PermissionCheck:
         with suppress(NotFound, InvalidArgument):  # Errors must not reveal which tasks other stacks have.
             task = find_task(state, request.task_id)
             request = OpenExec(task_id=task.id, act=request.act)
-        version = None if task is None else state.spec(task.service_id, task.spec_version)
+        version = None if task is None else get_task_spec(state, task)
         if not isinstance(request.act, Measure):
             _check_can_write(user)
         if is_store_command(request.act):
@@ -300,7 +301,7 @@ class PermissionCheck:
                 yield from self._judge_labeled_object(before, changed, is_removed=new is None)
             case Task():
                 self._check_task_in_scope(changed)
-                version = self._state.spec(changed.service_id, changed.spec_version)
+                version = get_task_spec(self._state, changed)
                 if version and (
                     classify_system_task(version.task) is not None or has_leader_label(version.annotations)
                 ):
@@ -480,7 +481,7 @@ class PermissionCheck:
 def authorize_exec_session(state: StoreState, addr: str, request: OpenExec) -> OpenExec:
     """Return the exec request to run for ``Caller.addr``. A feature's rule for its own tasks has precedence."""
     task, user = state.tasks.get(request.task_id), find_named_user(state, addr)
-    version = None if task is None else state.spec(task.service_id, task.spec_version)
+    version = None if task is None else get_task_spec(state, task)
     if version and any(part.authorize_task_access(version, request.act, user) for part in load_parts(RulesPart)):
         return request
     return PermissionCheck(find_user(state, addr), state).authorize_exec(request)

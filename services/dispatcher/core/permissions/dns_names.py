@@ -26,10 +26,10 @@ from typing import NamedTuple
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.networking.network_drivers import is_overlay
-from swarmbus.kit.model.objects import Network, Service, get_stack_name
+from swarmbus.kit.model.objects import Network, Service, get_spec_stack, get_stack_name
 from swarmbus.kit.model.security.stack_ownership import StackOwnership
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, get_allowed_stack_patterns, matches_any_stack
+from swarmbus.kit.model.stacks import get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.syntax.template_parser import Action, BadTemplate, Budget, Call, parse_template
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 
@@ -104,7 +104,7 @@ def find_dns_name_conflicts(
             hint="use only {{.Service.Name}}, {{.Service.Labels.KEY}}, and {{.Task.Slot}} in it, or ask an admin",
         )
     new = _get_dns_names_on_network(spec, network) - _get_dns_names_on_network(before, network)
-    stack = spec.annotations.labels.get(STACK_LABEL, "")
+    stack = get_spec_stack(spec)
     for name in sorted(new):
         hint = "rename the service, or change its alias or hostname"
         if name in neighbors.taken:

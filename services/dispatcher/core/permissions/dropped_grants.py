@@ -18,11 +18,10 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.kit.model.extensions import GRANTS_KIND
-from swarmbus.kit.model.objects import Resource
+from swarmbus.kit.model.objects import Resource, get_spec_stack
 from swarmbus.kit.model.security.grants import Grant
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.view import StoreView
 
@@ -64,7 +63,7 @@ def list_dropped_grants(view: StoreView, name: str) -> tuple[Grant, ...]:
 
 
 def record_dropped_grant(view: StoreView, grant: Grant) -> tuple[Op, ...]:
-    name, stack = grant.spec.annotations.name, grant.spec.annotations.labels.get(STACK_LABEL, "")
+    name, stack = grant.spec.annotations.name, get_spec_stack(grant.spec)
     if not list_dropped_grants(view, name) and len(_list_stack_records(view, stack)) >= SERVICES_MAX:
         return ()
     grants = (grant, *(each for each in list_dropped_grants(view, name) if each != grant))
@@ -97,4 +96,4 @@ def _list_stack_records(view: StoreView, stack: str) -> list[Resource]:
 
 def _get_stack(view: StoreView, record: Resource) -> str:
     grants = list_dropped_grants(view, DROPPED_GRANTS.get_key(record))
-    return grants[0].spec.annotations.labels.get(STACK_LABEL, "") if grants else ""
+    return get_spec_stack(grants[0].spec) if grants else ""

@@ -20,11 +20,11 @@ from typing import Final
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem
 from swarmbus.kit.messages.exec import Act, RunCommand
 from swarmbus.kit.model.networking.route_costs import TASK_PORTS
-from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.objects import Service, get_spec_stack, get_stack_name
 from swarmbus.kit.model.security.registry_addresses import is_local_host, split_registry
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.syntax.image_names import (
     CLUSTER_IMAGES_PORT,
     STACK_IMAGES_PORT,
@@ -132,7 +132,7 @@ def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Coll
         return f"port {reserved[0]} is reserved for the image stores"
     if spec.task.driver == "docker":
         # An admin may have chosen a local registry. A one-off task has the image of another service of its stack.
-        stack = spec.annotations.labels.get(STACK_LABEL, "")
+        stack = get_spec_stack(spec)
         denials = {
             image: text for image in list_service_images(spec) if (text := find_registry_denial(image, services))
         }

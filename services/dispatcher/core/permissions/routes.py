@@ -16,7 +16,7 @@ from swarmbus.kit.model.networking.exclusive_hostnames import WEB_PORTS
 from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_routed_hostnames, get_routed_paths
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict, is_port_shareable
 from swarmbus.kit.model.networking.served_ports import list_served_ports
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_allocated_ports
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol, PublishMode
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
@@ -43,7 +43,7 @@ class RouteClaims:
         self._matches: defaultdict[str | int, dict[str, None]] = defaultdict(dict)
         """The hostnames under each wildcard, and on each port."""
         for service in services:
-            allocated = () if service.endpoint is None else service.endpoint.ports
+            allocated = get_allocated_ports(service)
             served = (*list_served_ports(spec) for spec in current_and_rollback_specs(service))
             for port in (*served, *list_served_ports(service.spec, allocated)):
                 key = port.published_port, port.protocol

@@ -19,7 +19,7 @@ from swarmbus.dispatcher.core.permissions.images import collect_images, find_for
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem
 from swarmbus.kit.model.networking.route_costs import PROXY_LABELS
-from swarmbus.kit.model.objects import Config, Network, Secret, Service, get_stack_name
+from swarmbus.kit.model.objects import Config, Network, Secret, Service, get_spec_stack, get_stack_name
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
 from swarmbus.kit.model.security.claims import Claims, Reference
 from swarmbus.kit.model.security.stack_ownership import Owned, StackObjects, StackOwnership, build_not_found_problem
@@ -68,7 +68,7 @@ class StackIsolation(StackOwnership):
     def find_problems(self, claims: Claims, granted: Claims) -> Iterator[Problem]:
         """Yield a problem for each claim that affects other stacks, and that the service didn't have."""
         spec, before = claims.spec, granted.spec
-        stack = spec.annotations.labels.get(STACK_LABEL, "")
+        stack = get_spec_stack(spec)
         yield from self._find_reference_problems(claims, granted, stack)
         for name, hosts in claims.certificate_orders.items():
             if granted.certificate_orders.get(name) != hosts and not self._may_order_certificate(name):

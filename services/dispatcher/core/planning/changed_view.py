@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, Sequence, ValuesView
-from typing import TypeVar, cast
+from typing import cast
 
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey
 from swarmbus.dispatcher.core.planning.slot_index import ServiceSlotsView, TaskSlotIndex
@@ -17,10 +17,8 @@ from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TYPES, Table
 from swarmbus.kit.state.transaction import Action
 
-ItemT = TypeVar("ItemT")
 
-
-class CachedTableValues(ValuesView[ItemT]):
+class CachedTableValues[ItemT](ValuesView[ItemT]):
     """A table's values, read once and cached for work that iterates over them repeatedly."""
 
     def __init__(self, items: Sequence[ItemT]) -> None:

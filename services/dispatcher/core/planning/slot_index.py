@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 from math import inf
 from operator import attrgetter
-from types import MappingProxyType
 from typing import cast
 
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey, get_slot_key
@@ -29,8 +28,8 @@ SlotEntry = TaskId | tuple[TaskId, ...]
 """The ID of a slot's only task, or the IDs of its tasks, oldest first."""
 Spans = Mapping[int, Mapping[SlotKey, SlotEntry]]
 """The slots of one service, grouped by span number (see ``SLOTS_PER_SPAN``)."""
-_NO_SLOTS: Mapping[SlotKey, SlotEntry] = MappingProxyType({})
-_NO_SPANS: Spans = MappingProxyType({})
+_NO_SLOTS: Mapping[SlotKey, SlotEntry] = frozendict()
+_NO_SPANS: Spans = frozendict()
 
 _age = attrgetter("meta.created_at", "id")
 

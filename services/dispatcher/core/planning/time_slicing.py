@@ -11,14 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 BATCH_SIZE = 500
 """The number of items to process between yields, for items that take one or two microseconds each."""
 
-ResultT = TypeVar("ResultT")
 
-Slices = Generator[None, None, ResultT]
+type Slices[ResultT] = Generator[None, None, ResultT]
 """A generator that does long-running work, yields wherever it can pause, and returns the result."""
 
 

@@ -36,18 +36,27 @@ from swarmbus.kit.messages.overlay import (
     to_overlay_network,
 )
 from swarmbus.kit.model.data_mounts import expand_slot_hostname
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_node_ready, is_node_up
 from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.networking.sites import SiteIndex, get_site, is_relay, supports_sites
-from swarmbus.kit.model.objects import Cluster, Network, Node, Service, Task, get_stack_name
-from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.objects import (
+    Cluster,
+    Network,
+    Node,
+    Service,
+    Task,
+    get_allocated_ports,
+    get_spec_stack,
+    get_stack_name,
+)
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.leases import is_routed_to_holder
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 GATEWAY_NETWORK = NetworkId("between-rooms")
 """The ID of a pseudo-network for traffic between gateways.
@@ -355,7 +364,7 @@ def _build_task_entry(view: StoreView, task: Task, *, has_slot: bool) -> _Overla
     attachments = tuple(each for each in task.networks if _is_overlay_network(view, each.network_id))
     if not attachments:
         return None
-    spec = view.spec(task.service_id, task.spec_version)
+    spec = get_task_spec(view, task)
     row = OverlayTask(
         id=task.id,
         node_id=task.node_id,
@@ -364,13 +373,13 @@ def _build_task_entry(view: StoreView, task: Task, *, has_slot: bool) -> _Overla
         entrances=get_task_forwarded_ports(view, task),
         service_id=task.service_id,
         slot=task.slot if has_slot else 0,
-        stack="" if spec is None else spec.annotations.labels.get(STACK_LABEL, ""),
+        stack="" if spec is None else get_spec_stack(spec),
     )
     return _OverlayTableEntry(frozenset(each.network_id for each in attachments), row)
 
 
 def _iter_task_dns_names(view: StoreView, task: Task) -> Iterable[str]:
-    spec = view.spec(task.service_id, task.spec_version)
+    spec = get_task_spec(view, task)
     if spec is not None:
         yield f"{spec.annotations.name}.{task.slot or task.node_id}.{task.id}"
         host = expand_slot_hostname(
@@ -426,7 +435,7 @@ def _get_service_fields_for_tasks(service: object) -> object:
     if not isinstance(service, Service):
         return (), 0
     canary_version = 0 if get_canary_status(service) is None else service.spec_version
-    return () if service.endpoint is None else service.endpoint.ports, canary_version
+    return get_allocated_ports(service), canary_version
 
 
 def _is_overlay_encrypted(cluster: object) -> bool:
@@ -484,9 +493,7 @@ def _pop_stale_keys[KeyT](stale: dict[KeyT, None]) -> tuple[KeyT, ...]:
 
 
 def _build_overlay_table(epoch: int, rows: Iterable[Row], removed: Iterable[str], *, full: bool) -> OverlayTable:
-    known: dict[type[Row], list[Row]] = {}
-    for row in rows:
-        known.setdefault(type(row), []).append(row)
+    known = group_values((type(row), row) for row in rows)
     return OverlayTable(
         epoch=epoch,
         full=full,

@@ -25,7 +25,7 @@ from swarmbus.kit.model.networking.port_policies import (
     parse_forward_auth,
     parse_htpasswd,
 )
-from swarmbus.kit.model.objects import Config, Secret, Service, SpecVersion
+from swarmbus.kit.model.objects import Config, Secret, Service, SpecVersion, get_allocated_ports
 from swarmbus.kit.model.specs import HttpConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code
@@ -65,7 +65,7 @@ def find_version_port(source: ServiceSpec | SpecVersion, service: Service, port:
 def get_served_port(service: Service, port: PortConfig) -> PortConfig:
     """Return one of a service's allocated ports, with its labels and the access controls of its target."""
     served = _apply_labels(service, port)
-    allocated = () if service.endpoint is None else service.endpoint.ports
+    allocated = get_allocated_ports(service)
     if len(allocated) < 2 and len(service.spec.endpoint.ports) < 2:
         return served
     siblings = (_apply_labels(service, each) for each in allocated if each.target_port == port.target_port)
@@ -103,7 +103,7 @@ def may_change_access(old: Service | None, new: Service) -> bool:
         new.endpoint,
     ):
         return False
-    ports = (*new.spec.endpoint.ports, *(() if new.endpoint is None else new.endpoint.ports))
+    ports = (*new.spec.endpoint.ports, *(get_allocated_ports(new)))
     return any(is_restricted(effective_port(port, labels).ingress) for port in ports)
 
 

@@ -68,7 +68,7 @@ from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfie
 from swarmbus.kit.model.workloads.leases import is_routed_to_holder
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_canary_status, is_asleep
 from swarmbus.kit.state.state import ObjectChangeEvent
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_node, get_task_spec
 
 _encode = msgspec.msgpack.Encoder().encode
 _ReportedPorts = dict[tuple[int, str, str | None], objects.PortStatus]
@@ -442,7 +442,7 @@ class RouteTableBuilder:
         """``versions`` has the target port and the index in ``Route.task_options`` of each earlier spec version."""
         is_port_restricted = (port.target_port, port.protocol) in restricted
         for task, ports in tasks:
-            node = None if task.node_id is None else view.nodes.get(task.node_id)
+            node = get_task_node(view, task)
             target, options_index = versions.get(task.spec_version, (port.target_port, 0))
             # A process listens once for each target, so a slot's port uses the first port with its target.
             name = None if port.ingress.slot else port.name or None
@@ -651,7 +651,7 @@ def _has_own_network_namespace(view: StoreView, task: objects.Task, reported: ob
     """Return whether a task has its own network namespace."""
     if is_routable_address(reported.address):
         return True
-    spec = view.spec(task.service_id, task.spec_version)
+    spec = get_task_spec(view, task)
     if spec is None or spec.task.driver != "docker":
         return False
     return bool(spec.task.networks) or spec.task.driver_options.get("network") != "host"

@@ -32,6 +32,7 @@ from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.scheduler.scheduling_pass import ALL, EXPLAIN, SchedulingPass
 from swarmbus.dispatcher.core.tasks.lifecycle import STAGED, is_staged, is_staged_on_same_node, lacked_directory
 from swarmbus.kit.model.cluster_specs import SchedulingConfig
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Cluster, Node, SpecVersion, Task, Volume
@@ -134,14 +135,13 @@ class Scheduler:
 
         They count toward the eviction limit, and keep the freed capacity reserved for the higher-priority service.
         """
-        victims: dict[tuple[str, NodeId], list[TaskId]] = {}
-        for task in tasks:
-            if (
-                (reason := get_shutdown_reason(task)).code is ReasonCode.PREEMPTED
-                and task.id in self.state.reservations.entries
-                and task.node_id is not None
-            ):
-                victims.setdefault((reason.subject, task.node_id), []).append(task.id)
+        victims = group_values(
+            ((reason.subject, task.node_id), task.id)
+            for task in tasks
+            if (reason := get_shutdown_reason(task)).code is ReasonCode.PREEMPTED
+            and task.id in self.state.reservations.entries
+            and task.node_id is not None
+        )
         for (name, node), ids in victims.items():
             service = view.find_service_by_name(name)
             group = None if service is None else self.state.get_task_group(view, (service.id, service.spec_version))

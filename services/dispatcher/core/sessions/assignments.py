@@ -39,7 +39,7 @@ from swarmbus.kit.model.storage.volumes import PublicationState
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import encode_object
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 TASKS_MAX = 1000
 """The maximum number of tasks per message. The rest follow in later messages."""
@@ -187,7 +187,7 @@ class AssignmentsBuilder:
                 removed.append(task_id)
                 continue
             size += estimate_write_bytes((None, task))
-            spec = view.spec(task.service_id, task.spec_version)
+            spec = get_task_spec(view, task)
             if spec is not None and not self._templates[task.service_id, task.spec_version]:
                 size += len(encode_object(spec))
                 specs.append(spec)

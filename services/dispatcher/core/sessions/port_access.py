@@ -11,13 +11,13 @@ from swarmbus.kit.model.states import PublishMode, Role
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES, has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.state import ObjectChangeEvent
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_node, get_task_spec
 
 
 def find_port_access(view: StoreView, task: Task) -> dict[str, PortAccess]:
     """Return who may connect to each of a task's ports. Other hosts may connect to a port that isn't listed."""
-    spec, service = view.spec(task.service_id, task.spec_version), view.services.get(task.service_id)
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    spec, service = get_task_spec(view, task), view.services.get(task.service_id)
+    node = get_task_node(view, task)
     if spec is None or service is None or node is None or not spec.endpoint.ports:
         return {}
     if has_capability(node, NodeCapability.TASK_FIREWALL) or not can_bind_to_loopback(node, view.nodes.values()):

@@ -179,9 +179,6 @@ class AgentSessions:
         if not session or agent.session != session:
             raise invalid_session_error(session)
 
-    def get_connected_nodes(self) -> set[NodeId]:
-        return {node for node, agent in self._agents.items() if agent.session is not None}
-
     def remove(self, node: NodeId) -> None:
         self._agents.pop(node, None)
         self._awaited.discard(node)

@@ -9,7 +9,7 @@ from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.status.reasons import describe_reason
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.status.status_text import has_exit_code
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_node
 
 
 def describe_exit(task: Task) -> str:
@@ -23,7 +23,7 @@ def describe_exit(task: Task) -> str:
 
 def describe_task_location(view: StoreView, task: Task) -> str:
     """Return a task's short name and its node: ``web.1 on n2``."""
-    service, node = view.services.get(task.service_id), None if task.node_id is None else view.nodes.get(task.node_id)
+    service, node = view.services.get(task.service_id), get_task_node(view, task)
     name = task.service_id if service is None else service.name
     node_suffix = "" if node is None else f" on {node.name or node.id}"
     return f"{name}.{task.slot}{node_suffix}" if task.slot else f"{name}{node_suffix}"

@@ -30,7 +30,7 @@ from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.restarts import restart_delay as restart_delay
 from swarmbus.kit.model.workloads.scaling import IDLE_REASON as IDLE_REASON
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 NewId = Callable[[], TaskId]
 """Returns a new task ID."""
@@ -55,7 +55,7 @@ release would then start the task next to the old one, on the same volumes.
 
 def is_standalone_container_task(view: StoreView, task: Task) -> bool:
     """Return whether a task is only a placeholder for a user's standalone container."""
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     return template is not None and is_standalone(template.task)
 
 
@@ -217,7 +217,7 @@ def get_task_history_limit(view: PlannerView) -> int:
 
 
 def get_restart_policy(view: PlannerView, task: Task) -> RestartPolicy:
-    spec = view.spec(task.service_id, task.spec_version)
+    spec = get_task_spec(view, task)
     return RestartPolicy() if spec is None else spec.task.restart
 
 
@@ -300,6 +300,6 @@ def is_on_unusable_node(view: PlannerView, task: Task) -> bool:
     """
     if task.node_id is None or can_node_keep_tasks(node := view.nodes.get(task.node_id)):
         return False
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     copied = None if template is None else template.task.copies
     return not (is_node_up(node) and copied is not None and copied.moves_to)

@@ -42,7 +42,7 @@ from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_same_
 from swarmbus.kit.model.workloads.traffic_holds import is_paused_by_check
 from swarmbus.kit.model.workloads.writers import map_written_data
 from swarmbus.kit.state.transaction_checks import is_being_updated
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 
 def plan_task_replacement(
@@ -83,7 +83,7 @@ def plan_task_replacement(
     can_start_now = delay_s == 0 and not stops
     service = target
     # The attempt count restarts when the template has changed.
-    is_same = is_task_up_to_date(task, service, view.spec(task.service_id, task.spec_version))
+    is_same = is_task_up_to_date(task, service, get_task_spec(view, task))
     is_scheduled_run = get_completion(service.spec, (task,)) is Completion.PERIODIC and not is_job(service.spec)
     attempt = next_restart_attempt(policy, task) if is_same and not is_scheduled_run else 0
     attempt = min(attempt, task.attempt) if lost else attempt
@@ -128,7 +128,7 @@ def list_slot_siblings(view: PlannerView, task: Task) -> Sequence[Task]:
 
 
 def is_canary(view: PlannerView, service: Service, task: Task) -> bool:
-    return is_canary_task(task, service, view.spec(task.service_id, task.spec_version))
+    return is_canary_task(task, service, get_task_spec(view, task))
 
 
 def _service_for_replacement(view: PlannerView, service: Service, task: Task) -> Service:

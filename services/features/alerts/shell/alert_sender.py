@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain
 
+import msgspec
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
@@ -24,7 +25,6 @@ from swarmbus.features.alerts.records import (
     address_secret_name,
     alert_resource_name,
     decode_alert,
-    encode_alert_payload,
 )
 from swarmbus.features.alerts.shell.alert_delivery import NotificationTransport
 from swarmbus.features.alerts.shell.failures import DeliveryFailed, PartlyDelivered
@@ -215,7 +215,7 @@ class AlertSender:
             stored = decode_alert(spec)
             if stored is None:
                 raise NotFound("the resource is not an alert")
-            return replace(spec, payload=encode_alert_payload(change(stored)))
+            return replace(spec, payload=msgspec.json.encode(change(stored)))
 
         with suppress(NotFound):  # Ignore NotFound, which means that the alert was removed.
             await self._client.resources.update(alert_resource_name(name), update_spec)

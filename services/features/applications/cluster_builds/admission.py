@@ -21,7 +21,7 @@ from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.exec import Act, Measure, RunCommand
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Secret, Service, SpecVersion, get_stack_name
+from swarmbus.kit.model.objects import Secret, Service, SpecVersion, get_spec_stack, get_stack_name
 from swarmbus.kit.model.security.stack_ownership import build_not_found_problem, format_stacks
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
@@ -110,7 +110,7 @@ def authorize_task_access(version: SpecVersion, act: Act, user: User | None) -> 
         return False
     is_allowed = act in _ALLOWED_ACTS and claim.owner == ("" if user is None else user.name)
     if user is not None and user.role is not UserRole.ADMIN:
-        if not _may_build(user, version.annotations.labels.get(STACK_LABEL, "")):
+        if not _may_build(user, get_spec_stack(version)):
             return False  # The core denies the access without revealing the task.
         is_allowed = is_allowed and not claim.is_trusted
     if not is_allowed:

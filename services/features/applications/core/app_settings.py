@@ -21,9 +21,9 @@ from swarmbus.features.applications.detection.python import (
     WHITENOISE_VARIABLE,
 )
 from swarmbus.features.releases.interface.values import HintScope, SettingsReport
+from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, host_script, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_variables import is_app_process
@@ -111,7 +111,7 @@ class SettingsAdvice:
     ) -> None:
         self._spec, self._settings, self._name = spec, settings, spec.annotations.name
         self._hosts, self._url = list_hosts(addresses), format_site_url(addresses)
-        self._app = shlex.quote(spec.annotations.labels.get(STACK_LABEL, "")) if is_app_process(spec) else ""
+        self._app = shlex.quote(get_spec_stack(spec)) if is_app_process(spec) else ""
         self._offered, self._deploy = scope.offered, scope.format_deploy_command(self._app)
         self._variables = parse_assignments(spec.task.container.env)
 
@@ -147,7 +147,7 @@ class SettingsAdvice:
         if "needs_https" in settings.left - settings.found:
             action = suggest("set `x-ingress: {host: NAME, tls: auto}` on port 443")
             if self._app:
-                app = self._spec.annotations.labels.get(STACK_LABEL, "")
+                app = get_spec_stack(self._spec)
                 action = suggest("run ", swarmctl("app domain add", Placeholder("HOST"), "-a", app))
             yield suggest("the production settings redirect to HTTPS, so first ", action)
         if assignments and not self._app:
@@ -226,7 +226,7 @@ class SettingsAdvice:
 
 def judge_debug_page(spec: ServiceSpec, response: bytes) -> SettingsReport | None:
     """Return the report for a response that only Django's debug mode or Werkzeug's debugger sends."""
-    name, app = spec.annotations.name, spec.annotations.labels.get(STACK_LABEL, "")
+    name, app = spec.annotations.name, get_spec_stack(spec)
     if b"<code>DEBUG = True</code>" in response:
         danger = f"{name} runs Django with DEBUG = True, {_DEBUG_RISK}"
         fix: Remedy | str = "set DEBUG = False and ALLOWED_HOSTS in the settings, and deploy again"

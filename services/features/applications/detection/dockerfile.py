@@ -5,7 +5,6 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterator, Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 DOCKERFILE: Final = "Dockerfile"
@@ -24,7 +23,7 @@ class ImageLayout(NamedTuple):
 
     workdir: str = "/"
     volumes: tuple[str, ...] = ()
-    env: Mapping[str, str] = MappingProxyType({})
+    env: Mapping[str, str] = frozendict()
     destinations: tuple[str, ...] = ()
     """The absolute paths that ``COPY`` and ``ADD`` write to."""
 

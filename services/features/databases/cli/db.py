@@ -40,6 +40,7 @@ from swarmbus.features.databases.workflows.status import fetch_statuses
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model import parsing
+from swarmbus.kit.model.parsing import parse_optional
 from swarmbus.kit.model.syntax.value_parsing import parse_size_bytes
 from swarmbus.operations.context import fetch_cluster_time
 
@@ -126,7 +127,7 @@ async def _read_settings(context: Context, flags: argparse.Namespace) -> managem
         is_unique = sum(each.description.hostname == node.description.hostname for each in nodes) == 1
         constraints += (f"node.hostname=={node.description.hostname}" if is_unique else f"node.id=={node.id}",)
     return management.Settings(
-        memory_bytes=None if flags.memory is None else parse_size_bytes(flags.memory, "--memory"),
+        memory_bytes=parse_optional(parse_size_bytes, flags.memory, "--memory"),
         extensions=tuple(*each.split(",") for each in flags.extension),
         constraints=constraints if flags.constraint or flags.node else None,
         history_days=None if history_days is None else int(history_days),
@@ -140,7 +141,7 @@ async def _read_settings(context: Context, flags: argparse.Namespace) -> managem
 
 
 def _read_timeout(flags: argparse.Namespace) -> float | None:
-    return None if flags.timeout is None else parsing.parse_duration_s(flags.timeout, "--timeout")
+    return parsing.parse_optional(parsing.parse_duration_s, flags.timeout, "--timeout")
 
 
 def _add_create_arguments(parser: CommandParser) -> None:

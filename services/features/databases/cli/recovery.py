@@ -105,7 +105,7 @@ async def _suggest_promotion(context: Context, name: str, source: str) -> str:
 async def _fork(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.databases.workflows.restore import RestoreRequest, fork_database  # noqa: PLC0415 - slow to import
 
-    ttl_s = None if flags.ttl is None else parsing.parse_duration_s(flags.ttl, "--ttl")
+    ttl_s = parsing.parse_optional(parsing.parse_duration_s, flags.ttl, "--ttl")
     if ttl_s is not None and ttl_s <= 0:
         raise InvalidArgument.at("--ttl", "must be greater than 0", flags.ttl, "use a duration such as 3d")
     result = await fork_database(

@@ -39,10 +39,17 @@ from swarmbus.features.databases.records import (
 )
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.kit.model.networking.host_names import to_host_name
-from swarmbus.kit.model.objects import LocalVolume, Network, Secret, Service, SpecVersion, get_stack_name
+from swarmbus.kit.model.objects import (
+    LocalVolume,
+    Network,
+    Secret,
+    Service,
+    SpecVersion,
+    get_spec_stack,
+    get_stack_name,
+)
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.specs import Mount, PortConfig, Replicated, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import (
@@ -367,7 +374,7 @@ def find_mismatch(database: Database, spec: ServiceSpec) -> str:
     writable = [each.source for each in _list_whole_mounts(spec) if not each.read_only]
     checks = {
         "name": database.name == spec.annotations.name,
-        "stack": database.stack == spec.annotations.labels.get(STACK_LABEL, ""),
+        "stack": database.stack == get_spec_stack(spec),
         "command": task.driver == "process" and task.container.command in _SERVER_COMMANDS,
         "isolation": database.is_confined == is_confined(task),
         # Without its network, a confined server would get the host's.

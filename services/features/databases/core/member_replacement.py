@@ -38,7 +38,7 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume
 from swarmbus.kit.model.workloads.leases import get_lease_scope
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_node
 
 REPLACE_AFTER_S: Final = 600.0
 RETRY_S: Final = 30.0
@@ -167,7 +167,7 @@ def _list_running(view: StoreView, server: Service, slot: int) -> list[Task]:
     """Return a slot's tasks of the current generation that have passed their health check, on ready nodes."""
     found = []
     for task in view.tasks_of_service(server.id).values():
-        node = None if task.node_id is None else view.nodes.get(task.node_id)
+        node = get_task_node(view, task)
         template = view.spec(server.id, task.spec_version)
         if task.slot != slot or node is None or template is None or not is_node_ready(node):
             continue

@@ -22,7 +22,7 @@ from swarmbus.features.databases.records import MEMBERS
 from swarmbus.features.databases.task_contract import ROLE_FACT, STANDBYS_FACT, UNPROTECTED_FACT, MemberRole, Standby
 from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.model.ids import NodeId, TaskId
-from swarmbus.kit.model.liveness import is_node_ready
+from swarmbus.kit.model.liveness import has_process, is_node_ready
 from swarmbus.kit.model.objects import Node, Task
 from swarmbus.kit.model.states import NodeState, Reachability, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
@@ -153,8 +153,7 @@ def is_gone(node: Node | None) -> bool:
 
 
 def _is_live(seen: Observation, task: Task) -> bool:
-    has_process = TaskState.STARTING <= task.status.state <= TaskState.RUNNING
-    return has_process and task.node_id is not None and not is_gone(seen.nodes.get(task.node_id))
+    return has_process(task) and task.node_id is not None and not is_gone(seen.nodes.get(task.node_id))
 
 
 def find_current_report(seen: Observation, task: Task) -> TaskReport | None:

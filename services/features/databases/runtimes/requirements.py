@@ -6,7 +6,7 @@ Invariant: a runtime has every program and library that its tasks run, apart fro
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -32,14 +32,12 @@ def has_required_tools(engine: Engine, runtime: LockedRuntime) -> bool:
     return {each.partition("=")[0] for each in _TOOLS[engine]} <= {each.name for each in runtime.packages}
 
 
-async def resolve_engine(
-    engine: Engine, major_version: int, architecture: str, pins: Sequence[str] = ()
-) -> LockedRuntime:
+async def resolve_engine(engine: Engine, major_version: int, architecture: str) -> LockedRuntime:
     """Return an engine's newest conda packages. Raises NotFound if the channel lacks one, or another SwarmError."""
     from swarmbus.operations.packages.solver import resolve_packages  # noqa: PLC0415 - only one command needs it
 
     server = _SERVERS[engine]
-    specs = (f"{server}={major_version}", *_TOOLS[engine], *pins)
+    specs = (f"{server}={major_version}", *_TOOLS[engine])
     if engine is Engine.POSTGRES:
         with suppress(NotFound):
             return (await resolve_packages((*specs, _NSS_WRAPPER), architecture)).to_runtime(server)

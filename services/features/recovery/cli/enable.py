@@ -57,7 +57,7 @@ async def _enable(context: Context, flags: argparse.Namespace) -> None:
     if flags.kit == "-":
         raise InvalidArgument.at("--kit", "must be a file", flags.kit, "for example, recovery.kit")
     secrets, output = parsing.pairs(flags.backup_secret, "--backup-secret"), context.output
-    timeout_s = None if flags.timeout is None else parsing.parse_duration_s(flags.timeout, "--timeout")
+    timeout_s = parsing.parse_optional(parsing.parse_duration_s, flags.timeout, "--timeout")
     await enable.enable_backups(context, flags.destination, secrets, Path(flags.kit))
     output.print_to_stderr(
         f"wrote {flags.kit}: store it outside the cluster, such as in a password manager. Only it can decrypt the backups"

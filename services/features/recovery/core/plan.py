@@ -52,6 +52,7 @@ from swarmbus.features.volume_backups.core.cluster_jobs import (
 )
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.messages.backup import StoredObject
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import (
     Cluster,
@@ -180,14 +181,11 @@ class _Planner:
         """The stored services that no hold stops, possibly because the user has removed it."""
         self._lost = _select(saved, Node)
         self._nodes, self._notes = inherit_labels(_select(saved, Service), self._lost, list_usable_nodes(current))
-        self._tasks: dict[ServiceId, list[Task]] = {}
-        for task in _select(saved, Task):
-            self._tasks.setdefault(task.service_id, []).append(task)
-        self._records: dict[str, list[Resource]] = {}
-        for record in _select(saved, Resource):
-            self._records.setdefault(STARTED_VERSIONS.get_key(record) or OPERATOR_VOLUMES.get_key(record), []).append(
-                record
-            )
+        self._tasks = group_values((task.service_id, task) for task in _select(saved, Task))
+        self._records = group_values(
+            (STARTED_VERSIONS.get_key(record) or OPERATOR_VOLUMES.get_key(record), record)
+            for record in _select(saved, Resource)
+        )
         self._saved_stores = list(filter(_is_image_store, _select(saved, Service)))
         self._own_stores = list(filter(_is_image_store, _select(current, Service)))
         self._rejected: list[str] = []

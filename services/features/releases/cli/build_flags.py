@@ -6,6 +6,7 @@ import argparse
 
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag, add_repeatable_flag
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.kit.model.parsing import parse_optional
 from swarmbus.kit.model.syntax.value_parsing import parse_size_bytes
 
 
@@ -24,5 +25,5 @@ def add_build_flags(parser: CommandParser) -> None:
 
 
 def with_build_flags(options: DeployOptions, flags: argparse.Namespace) -> DeployOptions:
-    memory = None if flags.build_memory is None else parse_size_bytes(flags.build_memory, "--build-memory")
+    memory = parse_optional(parse_size_bytes, flags.build_memory, "--build-memory")
     return options.with_build(flags.build or "auto", memory, flags.build_secret, no_cache=flags.no_cache)

@@ -43,7 +43,7 @@ from swarmbus.kit.errors import (
     get_hints,
 )
 from swarmbus.kit.features import load_parts
-from swarmbus.kit.model.parsing import parse_duration_s
+from swarmbus.kit.model.parsing import parse_duration_s, parse_optional
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.spec.stack.file import StackFile
@@ -117,9 +117,9 @@ def create_deployment(
     options = replace(
         options,
         wait=not flags.detach,
-        timeout_s=None if flags.timeout is None else parse_duration_s(flags.timeout, "--timeout"),
-        watch_s=None if flags.stable is None else parse_duration_s(flags.stable, "--stable"),
-        check_path=None if flags.check_path is None else parse_check_path(flags.check_path, "--check-path"),
+        timeout_s=parse_optional(parse_duration_s, flags.timeout, "--timeout"),
+        watch_s=parse_optional(parse_duration_s, flags.stable, "--stable"),
+        check_path=parse_optional(parse_check_path, flags.check_path, "--check-path"),
         rolls_back=parse_failure_action(flags.failure_action, "--failure-action"),
         quiet=flags.quiet,
     )

@@ -44,7 +44,7 @@ from swarmbus.kit.errors import ResourceExhausted, SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
 from swarmbus.kit.model.ids import NetworkId, ServiceId, TaskId
-from swarmbus.kit.model.liveness import is_task_active
+from swarmbus.kit.model.liveness import is_task_live
 from swarmbus.kit.model.networking.network_drivers import choose_stack_network_driver, is_bridge
 from swarmbus.kit.model.objects import Object, Secret, Service, Task
 from swarmbus.kit.model.retained_objects import is_retained
@@ -398,14 +398,14 @@ class DryRun:
 
     def _get_live_tasks(self, service_id: ServiceId) -> Mapping[TaskId, Task]:
         tasks = self._swarm.state.tasks_of_service(service_id).items()
-        return {task_id: task for task_id, task in tasks if _is_live(task)}
+        return {task_id: task for task_id, task in tasks if is_task_live(task)}
 
     def _compute_service_effect(self, service_id: ServiceId, before: Mapping[TaskId, Task]) -> TaskImpact:
         every = self._swarm.state.tasks_of_service(service_id)
         after = {
             task_id: task
             for task_id, task in every.items()
-            if _is_live(task) or (task.status.state is TaskState.COMPLETE and task_id.startswith(NEW_ID_PREFIX))
+            if is_task_live(task) or (task.status.state is TaskState.COMPLETE and task_id.startswith(NEW_ID_PREFIX))
         }
         new, removed = after.keys() - before.keys(), before.keys() - after.keys()
         waiting = Counter(task.status.error or task.status.message for task in after.values() if task.node_id is None)
@@ -434,7 +434,3 @@ class DryRun:
 
     def _new_id(self) -> str:
         return f"{NEW_ID_PREFIX}{next(self._ids)}"
-
-
-def _is_live(task: Task) -> bool:
-    return is_task_active(task) and not task.status.state.terminal

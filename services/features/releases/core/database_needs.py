@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 
@@ -25,7 +24,7 @@ class DatabaseNeed(NamedTuple):
     kind: DatabaseKind
     source: str
     """The evidence, as shown to the user, such as ``psycopg in requirements.txt``."""
-    variables: Mapping[str, str] = MappingProxyType({})
+    variables: Mapping[str, str] = frozendict()
     """The variables in which the application expects the address, each with a template for ``db attach --env``.
 
     A template can contain ``{url}``, ``{host}``, ``{port}``, ``{name}``, ``{user}``, and ``{password}``. One without
@@ -37,7 +36,7 @@ class DatabaseNeed(NamedTuple):
     """The name in a manifest, which distinguishes several databases of one kind."""
     major_version: int = 0
     extensions: tuple[str, ...] = ()
-    settings: Mapping[str, str] = MappingProxyType({})
+    settings: Mapping[str, str] = frozendict()
     """The engine's settings that a manifest specifies, or that are its platform's defaults."""
 
 

@@ -29,7 +29,7 @@ from swarmbus.features.swarm_migration.workflows.clusters import OwnSocket
 from swarmbus.features.swarm_migration.workflows.reporting import Outcome
 from swarmbus.features.swarm_migration.workflows.source import DOCKER_SOCKET, UNIX, DockerSwarm
 from swarmbus.features.swarm_migration.workflows.stack_move import MoveOptions, StackMove
-from swarmbus.kit.model.parsing import parse_duration_s
+from swarmbus.kit.model.parsing import parse_duration_s, parse_optional
 from swarmbus.kit.model.status.remedy import host_command, suggest
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.operations.stored.progress import record_progress
@@ -160,7 +160,7 @@ def _parse_move_options(flags: argparse.Namespace) -> MoveOptions:
         raise UsageError("--stack cannot be combined with service names or --detach")
     return MoveOptions(
         stack=flags.stack,
-        watch_s=None if flags.stable is None else parse_duration_s(flags.stable, "--stable"),
+        watch_s=parse_optional(parse_duration_s, flags.stable, "--stable"),
         check_path=None if flags.check_path is None else parse_check_path(flags.check_path or "/", "--check-path"),
         discards_anonymous_volumes=flags.discard_anonymous_volumes,
         trusts_existing=flags.trust_existing,

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Iterable, Iterator, Mapping
-from types import MappingProxyType
 from typing import Final
 
 from msgspec import Struct
@@ -147,9 +146,7 @@ class DockerSpec(Struct, frozen=True):
             body["Mode"] = {"Replicated": {"Replicas": replicas}}
         return DockerSpec(body)
 
-    def convert(
-        self, existing: Ids = MappingProxyType({}), network_names: Mapping[str, str] = MappingProxyType({})
-    ) -> ServiceSpec:
+    def convert(self, existing: Ids = frozendict(), network_names: Mapping[str, str] = frozendict()) -> ServiceSpec:
         """Convert the spec, with this cluster's IDs if ``existing`` has them.
 
         Raises Unimplemented for unsupported features.

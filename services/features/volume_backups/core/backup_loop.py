@@ -33,7 +33,7 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_node, get_task_spec
 
 
 class VolumeBackupLoop:
@@ -63,7 +63,7 @@ class VolumeBackupLoop:
             yield
             task = view.tasks.get(TaskId(str(key)))
             service = None if task is None else view.services.get(task.service_id)
-            template = None if task is None else view.spec(task.service_id, task.spec_version)
+            template = None if task is None else get_task_spec(view, task)
             if task is None or service is None or template is None or template.task.copies is None:
                 continue
             # Without this check, a job with a new destination inherits the previous one's snapshots, and lists backups
@@ -94,7 +94,7 @@ class VolumeBackupLoop:
 
 def is_for_current_repository(view: StoreView, job: Service, task: Task) -> bool:
     """Return whether a task of a backup job used the repository that the job uses now."""
-    template = view.spec(task.service_id, task.spec_version)
+    template = get_task_spec(view, task)
     return template is not None and is_same_repository(template.task, job.spec.task)
 
 
@@ -115,8 +115,8 @@ def _is_starting_or_has_snapshots(task: Task) -> bool:
 
 def _writes_to_volume(view: PlannerView, task: Task, key: VolumeKey) -> bool:
     """Return whether a task is running with a volume mounted read-write."""
-    template = view.spec(task.service_id, task.spec_version)
-    node = None if task.node_id is None else view.nodes.get(task.node_id)
+    template = get_task_spec(view, task)
+    node = get_task_node(view, task)
     if template is None or node is None or not template.task.container.mounts or not is_task_active(task):
         return False
     if task.status.state is not TaskState.RUNNING:

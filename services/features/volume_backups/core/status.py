@@ -66,7 +66,7 @@ from swarmbus.kit.model.storage.databases import DatabaseServer, find_directory_
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
 from swarmbus.kit.model.workloads.system_tasks import find_system_volume, is_system_volume
-from swarmbus.kit.state.view import StoreView
+from swarmbus.kit.state.view import StoreView, get_task_spec
 
 LISTED_MAX = 10
 BACKUP_OVERDUE_S = 86400.0
@@ -243,7 +243,7 @@ def _find_dumped_database(view: StoreView, job: Service, backup: Backup) -> str:
     if node is None or CONSISTENT_SUFFIX in hook or not DUMP_COMMAND.search(hook):
         return ""
     for task in view.tasks_of_node(node.id).values():
-        template = view.spec(task.service_id, task.spec_version)
+        template = get_task_spec(view, task)
         if template is None or not (mounts := list(iter_local_volume_mounts(task, template, node))):
             continue
         targets = [each.mount.target.rstrip("/") for each in mounts if each.key == backup.volume]

@@ -49,7 +49,7 @@ from swarmbus.features.volume_backups.workflows.settings import (
     get_job_settings,
 )
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, reject
-from swarmbus.kit.model.objects import Node, Secret, Service
+from swarmbus.kit.model.objects import Node, Secret, Service, get_allocated_ports
 from swarmbus.kit.model.spec_edits import replace_container, replace_task
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -438,7 +438,7 @@ def choose_backup_store_name(services: Iterable[Service], node: Node, destinatio
 
 def get_backup_store_port(service: Service) -> int:
     """Return the port at which every node can reach a backup store."""
-    ports = () if service.endpoint is None else service.endpoint.ports
+    ports = get_allocated_ports(service)
     found = next((port.published_port for port in ports if port.name == PORT), 0)
     if not found:
         raise FailedPrecondition(f"service {service.name} publishes no port {PORT!r}")

@@ -60,7 +60,7 @@ from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task, list_own_secret_ids
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
-from swarmbus.kit.state.view import get_node_name
+from swarmbus.kit.state.view import get_node_name, get_task_spec
 
 FINISHED_RETENTION_S = 600.0
 """How long a finished move service is retained, so that users can see its result."""
@@ -105,7 +105,7 @@ class VolumeMoveLoop:
         # Ignore a newly created task, because it doesn't write to a volume yet.
         if old is None and not task.status.state.terminal:
             return ()
-        template = view.spec(task.service_id, task.spec_version)
+        template = get_task_spec(view, task)
         return self._move_job_service_ids() if template is None or may_use_local_volume(template.task) else ()
 
     def _track_move(self, old: Object | None, new: Object | None) -> None:

@@ -36,7 +36,7 @@ from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.workloads.constraints import parse_constraint, satisfies_constraint
 from swarmbus.kit.model.workloads.scaling import is_asleep
-from swarmbus.kit.state.view import get_node_name
+from swarmbus.kit.state.view import get_node_name, get_task_spec
 
 
 class MoveGroup(NamedTuple):
@@ -66,7 +66,7 @@ def find_move_group(view: PlannerView, volume: LocalVolume) -> MoveGroup:
 def _iter_mounted_volumes(view: PlannerView, node_id: NodeId) -> Iterator[tuple[LocalVolume, Service, int]]:
     """Yield the pinned volumes of a node's tasks. During an update, they can differ from those in the services' specs."""
     for task in view.tasks_of_node(node_id).values():
-        service, template = view.services.get(task.service_id), view.spec(task.service_id, task.spec_version)
+        service, template = view.services.get(task.service_id), get_task_spec(view, task)
         if service and template and task.slot and template.task.copies is None and not task.status.state.terminal:
             for volume in find_slot_pinned_volumes(view, service, task.slot, template):
                 if volume.kept:
@@ -153,7 +153,7 @@ def _is_task_pinned_to_volume(view: PlannerView, user: Service, task: Task, volu
 
     An unpinned task would stay on the source node and write to the stale copy.
     """
-    template, node = view.spec(task.service_id, task.spec_version), view.nodes.get(volume.node_id)
+    template, node = get_task_spec(view, task), view.nodes.get(volume.node_id)
     if not task.slot or template is None or node is None:
         return False
     mounts = (

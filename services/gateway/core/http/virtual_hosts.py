@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 ANY = "*"
 _ESCAPE = re.compile(r"%([0-9A-Fa-f]{2})")
@@ -20,8 +19,7 @@ _IRREGULAR = re.compile(r"[%\\;]|/[/.]")
 _PARENT_SEGMENT = re.compile(r"[/\\]\.\.(?![^/\\;#])")
 _DISPUTED_SYNTAX = re.compile(r"(?i)[\\;]|//|%(?:2e|2f|3b|5c)")
 _PARAMETERS = re.compile(r";[^/]*")
-OwnerT = TypeVar("OwnerT")
-PathEntries = list[tuple[str, OwnerT]]
+type PathEntries[OwnerT] = list[tuple[str, OwnerT]]
 """Pairs of a path prefix and the service that handles it (its owner), with the longest prefix first."""
 
 

@@ -94,7 +94,7 @@ def _open_rate_limit_table(path: str) -> ClientRateLimiter:
     if not path:
         return ClientRateLimiter(mmap.mmap(-1, TABLE_BYTES))
     try:
-        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             # Allocate the blocks now, because writing to a sparse mapped file on a full disk kills the process.
             os.posix_fallocate(file, 0, TABLE_BYTES)

@@ -40,9 +40,6 @@ class PolicyResources:
         """The password checker, whose thread starts on first use. Raises ImportError if bcrypt isn't installed."""
         return PasswordChecker(self.connections.loop)
 
-    def build_policy(self, route: PublishedPort, task_ids: Iterable[str]) -> RoutePolicy:
-        return RoutePolicy(self, route, task_ids)
-
 
 class RoutePolicy:
     """Implements ``RequestPolicy``."""

@@ -93,7 +93,7 @@ class AccessLog:
 def append_with_rotation(path: Path, lines: bytes, bytes_max: int = FILE_BYTES_MAX) -> None:
     """Append to a file that other processes also write, and rotate it when it is full. Raises OSError."""
     while True:
-        file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         try:
             fcntl.flock(file, fcntl.LOCK_EX)
             size = os.fstat(file).st_size

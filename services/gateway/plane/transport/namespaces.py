@@ -18,7 +18,7 @@ _CLONE_NEWNET = 0x40000000
 _UNSPEC_ADDRESS = bytes(16)
 """A socket address of the family AF_UNSPEC."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
-_OWN_NAMESPACE = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+_OWN_NAMESPACE = os.open("/proc/self/ns/net", os.O_RDONLY)
 
 
 def create_sockets_in_namespace(path: str, host: str, count: int) -> list[socket.socket]:
@@ -33,7 +33,7 @@ def enter_namespace(path: str) -> Iterator[None]:
     Raises OSError if the namespace doesn't exist or can't be entered. Only the sockets keep a reference to the
     namespace, so the kernel can free it when the last one closes.
     """
-    namespace_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    namespace_fd = os.open(path, os.O_RDONLY)
     try:
         if _LIBC.setns(namespace_fd, _CLONE_NEWNET) != 0:
             raise OSError(ctypes.get_errno(), f"cannot enter the network namespace {path}")

@@ -7,6 +7,7 @@ import struct
 from typing import Any, Protocol
 
 from swarmbus.gateway.core.load_balancing.load_balancer import BackendTarget
+from swarmbus.kit.runtime.host.local_address import get_socket_family
 
 KEEPALIVE = ((socket.TCP_KEEPIDLE, 60), (socket.TCP_KEEPINTVL, 15), (socket.TCP_KEEPCNT, 4))
 """The TCP keepalive settings. An idle connection is dropped only after the peer hasn't responded for two minutes."""
@@ -52,7 +53,7 @@ def new_unix_socket() -> socket.socket:
 
 
 def new_socket(host: str) -> socket.socket:
-    sock: socket.socket = LightweightSocket(socket.AF_INET6 if ":" in host else socket.AF_INET, _NONBLOCKING)
+    sock: socket.socket = LightweightSocket(get_socket_family(host), _NONBLOCKING)
     return sock
 
 

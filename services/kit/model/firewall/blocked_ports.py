@@ -14,6 +14,7 @@ from swarmbus.kit.model.firewall.report import (
     format_open_command,
     is_command_persistent,
 )
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.ingress import get_effective_ports
@@ -78,10 +79,11 @@ class NodeFirewalls:
 
     def __init__(self, nodes: Iterable[Node]) -> None:
         self._ready = [each for each in nodes if is_node_ready(each)]
-        self._groups: dict[tuple[FirewallReport, int], list[Node]] = {}
-        for node in self._ready:
-            if (report := HOST_FIREWALL.read(node)).blocks:
-                self._groups.setdefault((report, 6 if ":" in node.status.addr else 4), []).append(node)
+        self._groups = group_values(
+            ((report, 6 if ":" in node.status.addr else 4), node)
+            for node in self._ready
+            if (report := HOST_FIREWALL.read(node)).blocks
+        )
 
     @property
     def has_reports(self) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, Final
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.task_declarations import find_required_node
+from swarmbus.kit.model.text import parse_assignments
 
 _KINDS_WITHOUT_PARAMETERS: Final = {
     ("swarmctl", "image", "serve"): "image-store",
@@ -34,7 +35,7 @@ def recognize_command(task: TaskSpec) -> tuple[str, dict[str, Any]]:
     if copy.is_new and program == ("swarmctl", "volume", "receive"):
         return "move-receive", {"volume": volume}
     if copy.is_new:
-        variables = dict(each.partition("=")[::2] for each in task.container.env)
+        variables = parse_assignments(task.container.env)
         tested, replaces = variables.get("SWARMBUS_RESTORE_TEST", ""), variables.get("SWARMBUS_RESTORE_REPLACES")
         return "restore", {"volume": volume, "tested": tested, "replaces": replaces}
     repository, *destination = [each for each in arguments if not each.startswith("-")] or [""]

@@ -13,7 +13,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import InvalidArgument, NotFound, Problem
-from swarmbus.kit.model.objects import Config, Network, Secret, Service, SpecVersion, Volume, get_stack_name
+from swarmbus.kit.model.objects import (
+    Config,
+    Network,
+    Secret,
+    Service,
+    SpecVersion,
+    Volume,
+    get_spec_stack,
+    get_stack_name,
+)
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
@@ -51,7 +60,7 @@ class StackOwnership:
     def hide_foreign_previous_spec(self, service: Service) -> Service:
         """Return the service, without its previous spec if that spec belongs to a stack outside the user's scope."""
         before = service.previous_spec
-        if before is None or matches_any_stack(before.annotations.labels.get(STACK_LABEL, ""), self.user.stacks):
+        if before is None or matches_any_stack(get_spec_stack(before), self.user.stacks):
             return service
         return replace(service, previous_spec=None)
 
@@ -109,7 +118,7 @@ class StackOwnership:
 
     def find_foreign_volumes(self, spec: ServiceSpec, before: ServiceSpec | None) -> Iterator[Problem]:
         """Yield a problem for each new mount of a volume that the service's stack may not use."""
-        stack = spec.annotations.labels.get(STACK_LABEL, "")
+        stack = get_spec_stack(spec)
         # Compare whole mounts, because an admin may have granted only read access or only a subpath.
         granted = () if before is None else Claims(before).volumes
         for mount in (each for each in Claims(spec).volumes if each not in granted):

@@ -16,6 +16,7 @@ from typing import Final
 from msgspec import field
 from msgspec.structs import replace
 
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import is_job
@@ -193,10 +194,7 @@ def as_final(finding: Issue) -> Issue:
 
 def group_by_object(issues: Iterable[Issue]) -> Mapping[str, Sequence[Issue]]:
     """Return the issues by the ID of their service or node."""
-    found: dict[str, list[Issue]] = {}
-    for issue in issues:
-        found.setdefault(issue.object_id, []).append(issue)
-    return found
+    return group_values((issue.object_id, issue) for issue in issues)
 
 
 def summarize_issues(issues: Sequence[Issue]) -> tuple[str, str]:

@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Mount, ServiceSpec, TaskSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
@@ -122,7 +122,7 @@ def build_mount(stack: str, directory: str = "") -> Mount:
 
 def list_persistent_paths(spec: ServiceSpec) -> tuple[str, ...]:
     """Return the entries that a service keeps."""
-    stack, mounts = spec.annotations.labels.get(STACK_LABEL, ""), spec.task.container.mounts
+    stack, mounts = get_spec_stack(spec), spec.task.container.mounts
     absolute = (each.target for each in mounts if each.source == build_mount(stack, each.target).source)
     return (*get_links(spec.task).entries, *(format_entry(each, is_file=False) for each in absolute))
 

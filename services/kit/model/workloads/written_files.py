@@ -10,10 +10,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_spec_stack
 from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.remedy import Remedy, host_script, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.text import format_names
@@ -157,7 +156,7 @@ def suggest_volume(spec: ServiceSpec, paths: Iterable[WrittenPath]) -> Remedy:
     if not all(entries):
         entries = [get_restored_directory("" if spec.task.driver == "process" else "/"), *filter(None, entries)]
         advice = f"configure the application to store its files in the directory {entries[0]}, and then "
-    stack = spec.annotations.labels.get(STACK_LABEL, "")
+    stack = get_spec_stack(spec)
     return suggest(f"{advice}run ", host_script(format_set_command(stack, (*list_persistent_paths(spec), *entries))))
 
 

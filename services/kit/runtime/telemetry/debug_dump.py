@@ -38,7 +38,7 @@ def get_debug_socket_path(run_dir: Path, process: str) -> Path:
 def serve_debug_dumps(path: Path, loop: asyncio.AbstractEventLoop) -> None:
     """Serve debug dumps on a socket until this process exits."""
     path.unlink(missing_ok=True)
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))
     path.chmod(0o600)
     listener.listen(4)

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import TypeVar
 
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits
-
-KeyT = TypeVar("KeyT", bound=Hashable)
 
 
 class _ClaimHolders:

@@ -12,7 +12,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
-from types import MappingProxyType
 
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import (
     BLOCK,
@@ -64,7 +63,7 @@ class PostingList:
         return bool(self._bits or self._rows)
 
 
-_NO_POSTINGS: Mapping[str, PostingList] = MappingProxyType({})
+_NO_POSTINGS: Mapping[str, PostingList] = frozendict()
 
 
 class NodeAttributeIndex:

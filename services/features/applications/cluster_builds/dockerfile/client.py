@@ -26,7 +26,7 @@ from swarmbus.features.applications.cluster_builds.messages import BuildKind, Bu
 from swarmbus.features.releases.interface.planning import DockerfileBuild
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.images import RegistryImage
-from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.text import format_names
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.platforms import list_eligible_nodes
@@ -100,7 +100,7 @@ async def _build_on_cluster(
     nodes = list_eligible_nodes(await context.client.nodes.list(stale=True), owners, "docker")
     architectures = sorted(filter(None, (each.description.platform.architecture for each in nodes)))
     needs = BuildNeeds(
-        stack=owners[0].annotations.labels.get(STACK_LABEL, ""),
+        stack=get_spec_stack(owners[0]),
         is_trusted=not build.image_stack,
         kind=BuildKind.DOCKERFILE,
         # The image has one architecture, which must not depend on the node that happens to be free.

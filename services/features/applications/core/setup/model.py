@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection, Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.core.fixable import Fixable
@@ -17,7 +16,7 @@ class AppState(NamedTuple):
     """The state of an application, in its files and in the cluster."""
 
     name: str
-    environment: Mapping[str, str] = MappingProxyType({})
+    environment: Mapping[str, str] = frozendict()
     """The variables of its processes, without those of attachments."""
     defaults: Collection[str] = ()
     """The variables whose values are only a manifest's defaults, which an attachment replaces."""
@@ -67,9 +66,9 @@ class SetupItem(NamedTuple):
     reason: str
     remedy: str = ""
     """A command, or other instructions. Empty if only ``deploy --setup`` can do it."""
-    values: Mapping[str, str] = MappingProxyType({})
+    values: Mapping[str, str] = frozendict()
     """The variables to store."""
-    secrets: Mapping[str, str] = MappingProxyType({})
+    secrets: Mapping[str, str] = frozendict()
     """The format of each secret to generate, by variable name."""
     database: DatabaseSetup | None = None
     is_declared: bool = False
@@ -86,7 +85,7 @@ class SetupItem(NamedTuple):
     """Whether a deployment must follow the remedy, which otherwise updates a running application itself."""
     is_recipe: bool = False
     """Whether the remedy prints a stack file for a database server."""
-    entries: Mapping[str, str] = MappingProxyType({})
+    entries: Mapping[str, str] = frozendict()
     """The entries of the variables record that describe how ``values`` were derived."""
 
     @property

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.detection.needs.model import VariableNeed
@@ -28,7 +27,7 @@ class DeclaredProcess(NamedTuple):
     """The command, as it would appear in a Procfile."""
     schedule: str = ""
     """For a cron job, its schedule in UTC."""
-    environment: Mapping[str, str] = MappingProxyType({})
+    environment: Mapping[str, str] = frozendict()
     """The variables that only this process has."""
 
 
@@ -45,7 +44,7 @@ class AppManifest(NamedTuple):
     """The paths whose files must outlive a task: relative to the application's directory, or absolute."""
     file: str = ""
     """The manifest's file name, or an empty string if the directory has none."""
-    processes: Mapping[str, DeclaredProcess] = MappingProxyType({})
+    processes: Mapping[str, DeclaredProcess] = frozendict()
     """The native processes by name, without the release process."""
     release: str = ""
     """The release line."""
@@ -53,7 +52,7 @@ class AppManifest(NamedTuple):
     """The build line. If it is empty, the application gets the default build of its language."""
     root: str = "."
     """The subdirectory that ``processes`` are built from and run in."""
-    replicas: Mapping[str, int] = MappingProxyType({})
+    replicas: Mapping[str, int] = frozendict()
     """The number of tasks with which each process is created."""
     is_for_image: bool = False
     """Whether the manifest describes the image of a Dockerfile, whose paths a native process doesn't have."""

@@ -6,7 +6,6 @@ import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.builders.python.project_files import find_dependency_file
@@ -58,7 +57,7 @@ class AppDefinition(NamedTuple):
     """Lines that report what was detected."""
     container_port: int = 0
     """The port of the image that the Dockerfile builds, or 0 if the Dockerfile isn't used."""
-    used_variables: Mapping[str, str] = MappingProxyType({})
+    used_variables: Mapping[str, str] = frozendict()
     """The application variables that ``text`` was generated from."""
     detection: tuple[str, ...] = ()
     """The notes that only state what was detected. A deployment prints them if they have changed."""

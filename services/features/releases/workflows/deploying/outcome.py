@@ -10,7 +10,7 @@ from swarmbus.features.releases.records import PlanAction, Release, ReleasePlan,
 from swarmbus.kit.messages.control import Filters, TaskList
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_serving
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_allocated_ports
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,
@@ -91,7 +91,7 @@ def _describe(
 
 
 def _format_with_ports(service: Service) -> str:
-    allocated = () if service.endpoint is None else service.endpoint.ports
+    allocated = get_allocated_ports(service)
     ports = [f"port {each.published_port}" for each in allocated if each.published_port]
     return f"{service.name} ({', '.join(dict.fromkeys(ports))})" if ports else service.name
 

@@ -17,6 +17,7 @@ from swarmbus.features.releases.workflows.planning.plan import Access, Deploymen
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.attachments import without_attachments
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.host_volumes import list_host_volumes
 from swarmbus.kit.model.specs import ServiceSpec
@@ -49,10 +50,9 @@ async def with_access(client: Client, plan: DeploymentPlan, file: StackFile) -> 
         if isinstance(spec, ServiceSpec) and (ports := list(_list_public_ports(spec))):
             current = await client.services.list(Filters(names=(spec.annotations.name,)))
             changes.append((spec.annotations.name, [*_list_public_ports(each.spec) for each in current], ports))
-    users: dict[tuple[_Item, bool], list[str]] = {}
-    for service, before, after in changes:
-        for item in dict.fromkeys(after):
-            users.setdefault((item, item not in before), []).append(service)
+    users = group_values(
+        ((item, item not in before), service) for service, before, after in changes for item in dict.fromkeys(after)
+    )
     if inputs := hash_inputs(file):
         # The plan has the result of every input, except that of a Docker build.
         is_same = plan.has_no_changes and all(each.folder for each in file.builds.values())

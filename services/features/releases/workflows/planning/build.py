@@ -23,9 +23,10 @@ from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.grouping import group_values
+from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.security.app_sharing import format_share_command
 from swarmbus.kit.model.specs import Platform, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax import image_names
 from swarmbus.kit.model.syntax.value_parsing import format_transfer_size
 from swarmbus.kit.model.text import format_count
@@ -91,7 +92,7 @@ class SourceBuild(Struct, frozen=True):
 
     @property
     def stack(self) -> str:
-        return self.owners[0].annotations.labels.get(STACK_LABEL, "")
+        return get_spec_stack(self.owners[0])
 
     @property
     def is_confined(self) -> bool:
@@ -373,10 +374,9 @@ async def predict_builds(
 
     A service keeps its image if that was built from the same inputs. Otherwise, it gets a placeholder.
     """
-    groups: dict[DockerfileOptions | ImageBuildOptions, list[ServiceSpec]] = {}
-    for spec in file.services:
-        if build := file.builds.get(spec.annotations.name):
-            groups.setdefault(build.dockerfile or build, []).append(spec)
+    groups = group_values(
+        (build.dockerfile or build, spec) for spec in file.services if (build := file.builds.get(spec.annotations.name))
+    )
     planned, rebuilt = {each.annotations.name: each for each in file.services}, []
     for owners in groups.values():
         source = SourceBuild(file.builds[owners[0].annotations.name], owners, variables, options)

@@ -12,8 +12,8 @@ from swarmbus.features.releases.build_records import BuildRecord, pack_build
 from swarmbus.features.releases.core.build_log import BuildLog
 from swarmbus.features.releases.records import ReleaseState
 from swarmbus.kit.errors import PermissionDenied, SwarmError
+from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
@@ -64,7 +64,7 @@ async def fetch_pins(
     ``needs_trust`` skips the records that an operator could influence. The result is keyed by that flag, and always
     includes False, which needs no further request.
     """
-    stack, names = owners[0].annotations.labels.get(STACK_LABEL, ""), {each.annotations.name for each in owners}
+    stack, names = get_spec_stack(owners[0]), {each.annotations.name for each in owners}
     images = [x.spec.task.container.image for x in await list_stack_services(context, stack) if x.name in names]
     found: dict[bool, dict[str, str]] = {}
     with suppress(PermissionDenied):  # A viewer can plan, but can't read the records.
