@@ -42,7 +42,7 @@ from swarmbus.operations.packages.uv import UvFailed
 VERSION_VARIABLE: Final = "PYTHON_VERSION"
 _OLD_CODE_MINOR: Final = 9
 """Python 3.9 is the last version with the aliases, such as ``collections.Mapping``, that code for Python 2 uses."""
-_KEPT_MINOR: Final = 14
+_STABLE_MINOR: Final = 14
 """The default of 0.5.0. An application keeps this version or a later one even if its dependencies change."""
 _NEWEST_MINOR: Final = 19
 _PATCH_MAX: Final = 50
@@ -306,8 +306,8 @@ def _find_earlier_candidate(
     """Return the version of the last release, unless a changed declaration calls for a new selection."""
     pinned = _create_series_pin(workspace, resolver).read_runtime(workspace.request, "python")
     for each in candidates:
-        is_kept = each.version[1] >= _KEPT_MINOR and not resolver.date and _read_pinned_version(workspace, each.request)
-        if is_kept or pinned.startswith(f"3.{each.version[1]}."):
+        is_stable = each.version[1] >= _STABLE_MINOR and resolver.date is None
+        if pinned.startswith(f"3.{each.version[1]}.") or (is_stable and _read_pinned_version(workspace, each.request)):
             return each
     return None
 
