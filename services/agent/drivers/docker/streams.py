@@ -42,8 +42,11 @@ class AsyncStreamAdapter:
 
     def _read_stream_in_thread(self) -> None:
         # Treat a stream that failed or was closed during a read as ended, because the consumer checks the engine's
-        # state itself.
-        with suppress(requests.RequestException, DockerException, OSError, ValueError, AttributeError):
+        # state itself. The docker package closes only the socket, whose descriptor stays open until the response closes.
+        with (
+            suppress(requests.RequestException, DockerException, OSError, ValueError, AttributeError),
+            self._stream._response,
+        ):
             for item in self._stream:
                 self._free_slots.acquire()
                 if self._closed:
