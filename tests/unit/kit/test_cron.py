@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import zoneinfo
 from datetime import UTC, datetime
 from functools import cache
-from unittest.mock import Mock
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -170,6 +170,11 @@ def test_finding_previous_cron_run_returns_latest_due_time_without_skipping_any(
         assert found is None or start < found <= moment
 
 
-def test_default_time_zone_needs_no_database(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zoneinfo.ZoneInfo", Mock(side_effect=ZoneInfoNotFoundError))
-    assert parse_cron("30 2 * * *").next_due_time(0, parse_zone("UTC")) == 2.5 * 3600
+@pytest.mark.parametrize(("name", "hours"), [("UTC", 2.5), ("Europe/Berlin", 1.5)])
+def test_time_zones_need_no_database_on_host(name: str, hours: float) -> None:
+    zoneinfo.reset_tzpath(())
+    ZoneInfo.clear_cache()
+    try:
+        assert parse_cron("30 2 * * *").next_due_time(0, parse_zone(name)) == hours * 3600
+    finally:
+        zoneinfo.reset_tzpath()

@@ -170,8 +170,6 @@ def parse_zone(name: str) -> tzinfo:
     """Return a time zone; raises ValueError for a name that is not known."""
     from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # noqa: PLC0415 - only cron schedules need time zones
 
-    if name == "UTC":  # The default must work on a host without time zone data.
-        return UTC
     try:
         return ZoneInfo(name)
     except ZoneInfoNotFoundError, OSError, ValueError:
