@@ -55,7 +55,7 @@ def add_authorship(stored: Resource, resources: Collection[Resource], services: 
     stack = _get_stack(stored)
     history = [found for each in resources if _get_stack(each) == stack and (found := _read(each))]
     earlier = (each for each in history if each.release.number < record.release.number)
-    names = {name for each in (record, *history) for name in each.release.images}
+    names = {*each.release.images for each in (record, *history)}
     names.update(each.name for each in services if get_stack_name(each) == stack)
     by_admin = _list_inherited(record, max(earlier, key=lambda each: each.release.number, default=None))
     fields = msgspec.msgpack.decode(stored.spec.payload, type=dict[str, msgspec.Raw])

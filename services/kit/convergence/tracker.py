@@ -24,7 +24,7 @@ from swarmbus.kit.model.specs import (
     is_global,
     is_job,
 )
-from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateState
+from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, RestartCondition, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import SlotKey, get_slot_key
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
@@ -46,7 +46,6 @@ _FAILED_UPDATES = {
     UpdateState.ROLLBACK_PAUSED: "the rollback is paused",
     UpdateState.ROLLBACK_COMPLETED: "the update failed and was rolled back",
 }
-_IN_PROGRESS = {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
 
 
 class Convergence:
@@ -221,7 +220,7 @@ class Convergence:
             return Stage.FAILED, failure
         if step := self._describe_step_awaiting_promotion():
             return Stage.AWAITING_PROMOTION, step
-        if update is not None and update.state in _IN_PROGRESS:
+        if update is not None and update.state in UPDATES_IN_PROGRESS:
             return Stage.WORKING, update.message
         if self._is_idle_until_next_run(groups):
             return Stage.CONVERGED, "waiting for its next run"

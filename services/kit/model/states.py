@@ -220,3 +220,8 @@ class LogStream(StrEnum):
 
     STDOUT = "stdout"
     STDERR = "stderr"
+
+
+UPDATES_IN_PROGRESS = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
+FINISHED_UPDATES = frozenset({UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED})
+UNREACHABLE_STATES = frozenset({NodeState.DOWN, NodeState.DISCONNECTED})

@@ -12,7 +12,7 @@ from swarmbus.kit.model.ids import build_spec_version_id
 from swarmbus.kit.model.networking.subnets import find_overlapping_subnets
 from swarmbus.kit.model.objects import Extension, Network, Object, Resource, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.states import FINISHED_UPDATES, TaskState
 from swarmbus.kit.state.addresses import AddressIndex
 from swarmbus.kit.state.ports import PortIndex
 from swarmbus.kit.state.tables import Table, get_unique_name
@@ -45,7 +45,6 @@ def check_operation(state: IndexedView, op: Op, old: Object | None, new: Object 
 
 
 Problem = tuple[ConflictReason, str]
-_FINISHED_UPDATE_STATES = frozenset({UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED})
 
 
 def _check_base_version(op: Op, old: Object | None, new: Object | None) -> Problem | None:
@@ -180,7 +179,7 @@ def current_and_rollback_specs(service: Service) -> tuple[ServiceSpec, ...]:
 
 def is_being_updated(service: Service) -> bool:
     """Return whether a service's update or rollback is in progress or paused."""
-    return service.update_status is not None and service.update_status.state not in _FINISHED_UPDATE_STATES
+    return service.update_status is not None and service.update_status.state not in FINISHED_UPDATES
 
 
 def _check_task_write(state: IndexedView, old: Object | None, new: Task) -> Problem | None:

@@ -21,6 +21,7 @@ from pathlib import Path
 from swarmbus.kit.messages import dns
 from swarmbus.kit.messages.overlay import JoinNetworks, OverlayNetwork
 from swarmbus.kit.runtime.host.local_address import LOOPBACK, get_socket_family
+from swarmbus.kit.runtime.host.resolver import RESOLV_CONF
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.overlay.core.dns_records import ClusterDnsRecords, filter_upstream_servers, may_be_cluster_name
@@ -35,7 +36,6 @@ QUERIES_MAX = 512
 STREAMS_MAX = 64
 SHARE = 8
 """A single task can use at most ``1 / SHARE`` of ``QUERIES_MAX`` and of ``STREAMS_MAX``."""
-_RESOLV_CONF = Path("/etc/resolv.conf")
 _SERVERS_MAX = 3
 _REJECTION_CODES = {dns.SERVFAIL, dns.REFUSED}
 _NOT_YET = b""
@@ -48,7 +48,7 @@ TaskLookup = Callable[[str], JoinNetworks | None]
 
 
 class NameServer:
-    def __init__(self, find_task: TaskLookup, rng: random.Random, *, resolv_conf: Path = _RESOLV_CONF) -> None:
+    def __init__(self, find_task: TaskLookup, rng: random.Random, *, resolv_conf: Path = RESOLV_CONF) -> None:
         self._names = ClusterDnsRecords({}, {}, (), {}, is_complete=False)
         self._early: deque[tuple[bytes, str, Callable[[bytes], None]]] = deque(maxlen=QUERIES_MAX)
         """Queries that arrived before their records were known."""

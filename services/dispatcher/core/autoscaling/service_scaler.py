@@ -23,7 +23,7 @@ from swarmbus.dispatcher.core.versions.replica_counts import WOKEN_BY_UPDATE
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
-from swarmbus.kit.model.states import PublishMode, UpdateState
+from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, PublishMode
 from swarmbus.kit.model.syntax.value_parsing import format_duration
 from swarmbus.kit.model.workloads.scaling import CPU, MEMORY, REQUEST_RATE, REQUESTS, get_desired_replicas
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -138,7 +138,7 @@ class ServiceScaler:
         update = self.service.update_status
         if self.load.requested_at > -inf:
             decision = 1, "woken by a request"
-        elif update is not None and update.state in {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}:
+        elif update is not None and update.state in UPDATES_IN_PROGRESS:
             decision = 1, WOKEN_BY_UPDATE
         for state in self.targets:
             if state.is_metric and (value := state.read_metric(context).value) > 0:

@@ -30,13 +30,12 @@ from swarmbus.kit.messages.logs import (
 from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
 from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node, Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import UNREACHABLE_STATES, NodeState, TaskState
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 NodeLogRequest = tuple[NodeId, LogRequest]
 """A node, and the request to send to it."""
-_UNAVAILABLE_STATES = frozenset({NodeState.DOWN, NodeState.DISCONNECTED})
 
 
 class _Subscription(Struct):
@@ -216,7 +215,7 @@ class LogBroker:
         for subscription in self._subscriptions.values():
             if node_id in subscription.waiting and _is_node_unavailable(node, subscription.request):
                 self._mark_node_unavailable(subscription, node_id)
-            if node is None or node.status.state in _UNAVAILABLE_STATES:
+            if node is None or node.status.state in UNREACHABLE_STATES:
                 self._abandon_search(subscription, node_id)
 
     def pop_notices(self, view: StoreView, subscription_id: SubscriptionId) -> LogBatch:
@@ -279,7 +278,7 @@ def _is_node_unavailable(node: Node | None, request: SubscribeLogs) -> bool:
 
     With ``follow``, the subscription keeps waiting for a node that is only restarting.
     """
-    unavailable = {NodeState.DOWN} if request.options.follow else _UNAVAILABLE_STATES
+    unavailable = {NodeState.DOWN} if request.options.follow else UNREACHABLE_STATES
     return node is None or node.status.state in unavailable
 
 

@@ -38,7 +38,13 @@ from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.scaling_specs import CanaryStatus, CanaryStep
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import BalanceAlgorithm, FailureAction, NodeState, Protocol, UpdateState
+from swarmbus.kit.model.states import (
+    UNREACHABLE_STATES,
+    BalanceAlgorithm,
+    FailureAction,
+    Protocol,
+    UpdateState,
+)
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.status.status_text import (
@@ -96,7 +102,7 @@ class CanaryLoop:
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         obj = event.object
         if isinstance(obj, Node):
-            is_lost = event.new is None or obj.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}
+            is_lost = event.new is None or obj.status.state in UNREACHABLE_STATES
             if event.new is None:
                 self._seen_at.pop(obj.id, None)
             hosting = [key for key, each in self._releases.items() if each and obj.id in each.slots.running.values()]

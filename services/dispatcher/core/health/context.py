@@ -28,7 +28,7 @@ from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.firewall.blocked_ports import NodeFirewalls
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Node, Secret, Service, get_stack_name
-from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.model.states import UNREACHABLE_STATES
 from swarmbus.kit.model.status.node_conditions import is_engine_down
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy
@@ -124,7 +124,7 @@ def get_service_issue_key(service: Service) -> str:
 
 def is_node_down(node: Node) -> bool:
     """Return whether a node is gone, although it neither announced a restart nor was archived."""
-    is_gone = node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}
+    is_gone = node.status.state in UNREACHABLE_STATES
     return is_gone and not node.status.archived and not expected_by(node)
 
 

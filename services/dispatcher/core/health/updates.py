@@ -34,7 +34,7 @@ from swarmbus.kit.model.ids import SecretId, TaskId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.secret_fingerprints import REJECTED_FINGERPRINT_LABEL
-from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import WARN, format_update_message
 from swarmbus.kit.model.status.issues import as_final
 from swarmbus.kit.model.status.reasons import ReasonCode
@@ -52,7 +52,6 @@ from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images, may_run_several_images
 
-_UPDATE_IN_PROGRESS = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 _PAUSED = frozenset({UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED})
 
 
@@ -99,7 +98,7 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
             **format_canary_commands(service).fields,
         )
         return
-    if status.state in _UPDATE_IN_PROGRESS and (missing := describe_update_wait(view, service)):
+    if status.state in UPDATES_IN_PROGRESS and (missing := describe_update_wait(view, service)):
         yield Issue(
             about=name,
             state=status.state.value,
@@ -176,7 +175,7 @@ def _suggest_rollback(view: PlannerView, service: Service) -> tuple[Remedy, ...]
 
 def diagnose_mixed_images(view: PlannerView, service: Service, name: str) -> Iterator[Issue]:
     """Yield a finding if tasks run different images while no update is in progress."""
-    if service.update_status is not None and service.update_status.state in _UPDATE_IN_PROGRESS:
+    if service.update_status is not None and service.update_status.state in UPDATES_IN_PROGRESS:
         return
     tasks = view.tasks_of_service(service.id).values()
     images = describe_running_images(tasks, view.get_spec_versions(service.id).values())

@@ -79,7 +79,7 @@ from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task, Up
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.rollback_data import describe_data_change
 from swarmbus.kit.model.specs import Mount, is_global, is_job
-from swarmbus.kit.model.states import FailureAction, MountType, PublishMode, TaskState, UpdateState
+from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, FailureAction, MountType, PublishMode, TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.status.status_text import strip_numbers_from_message, with_update_reason
@@ -91,7 +91,6 @@ from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
-_ROLLING = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 PLACEMENT_RETRY_S = 1.0
 """The retry interval for an update whose next task can't be scheduled."""
 SCHEDULER_YIELD_S = 0.05
@@ -385,7 +384,7 @@ def _compute_completion_time(service: Service, progress: Progress) -> float:
 
 def is_update_in_progress(service: Service) -> bool:
     """Return whether a service is being updated or rolled back, and isn't paused."""
-    return service.update_status is not None and service.update_status.state in _ROLLING
+    return service.update_status is not None and service.update_status.state in UPDATES_IN_PROGRESS
 
 
 def get_failure_action(service: Service) -> FailureAction:

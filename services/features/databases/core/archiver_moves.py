@@ -35,7 +35,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import UNREACHABLE_STATES, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
@@ -100,7 +100,7 @@ def _is_lost(view: StoreView, archiver: Service, database: Database, now: float)
     # The times of a node from a cluster backup are those of the backup, and its host may be about to join again.
     if node.backed_up_at is not None:
         return False
-    if node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}:
+    if node.status.state in UNREACHABLE_STATES:
         return now >= max(node.status.since + MOVE_AFTER_S, expected_by(node))
     return archive.missing and now >= archive.meta.updated_at + MOVE_AFTER_S
 

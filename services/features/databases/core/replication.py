@@ -24,7 +24,7 @@ from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.liveness import has_process, is_node_ready
 from swarmbus.kit.model.objects import Node, Task
-from swarmbus.kit.model.states import NodeState, Reachability, TaskState
+from swarmbus.kit.model.states import UNREACHABLE_STATES, Reachability, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.syntax.time_format import format_size
 from swarmbus.kit.model.value import Value
@@ -149,7 +149,7 @@ def find_member_tasks(seen: Observation) -> dict[int, Task]:
 
 def is_gone(node: Node | None) -> bool:
     """Return whether a node is lost. A node that restarts, or hasn't registered with a new leader, may run its tasks."""
-    return node is None or (node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED} and not expected_by(node))
+    return node is None or (node.status.state in UNREACHABLE_STATES and not expected_by(node))
 
 
 def _is_live(seen: Observation, task: Task) -> bool:

@@ -14,17 +14,19 @@ from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, Ta
 from swarmbus.kit.model.stored_operations import StoredError
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.one_off_tasks import IDLE_COMMAND
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 STORE_SERVICE: Final = "backup-state"
 RUN_REQUEST: Final = ("swarmctl", "backup", "run-request")
 READ_BLOBS: Final = ("swarmctl", "backup", "read-blobs")
-_IDLE: Final = ("sleep", str(2**31 - 1))
 
 
 def build_store_service(destination: ClusterDestination) -> ServiceSpec:
     """Return the state store's spec. The caller can change its name."""
-    container = ContainerSpec(image=destination.image, command=_IDLE, isolation="none", secrets=destination.secrets)
+    container = ContainerSpec(
+        image=destination.image, command=IDLE_COMMAND, isolation="none", secrets=destination.secrets
+    )
     spec = ServiceSpec(
         annotations=Annotations(name=STORE_SERVICE), task=TaskSpec(driver="process", container=container)
     )

@@ -59,7 +59,7 @@ from swarmbus.kit.model.specs import (
     is_job,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import TaskState, UpdateOrder, UpdateState
+from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, TaskState, UpdateOrder
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.operations.local_volumes import list_local_volumes
@@ -75,7 +75,6 @@ After that, the current state is reported.
 DASHBOARD_REPLICAS_MAX = 10_000
 NEW_ID_PREFIX = "new-"
 """The ID prefix of objects that the simulated deployment creates."""
-_IN_PROGRESS = {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
 
 
 def check_dashboard_plan_size(file: StackFile) -> None:
@@ -370,7 +369,7 @@ class DryRun:
 
     @staticmethod
     def _is_update_idle(service: Service) -> bool:
-        return service.update_status is None or service.update_status.state not in _IN_PROGRESS
+        return service.update_status is None or service.update_status.state not in UPDATES_IN_PROGRESS
 
     def _has_finished_converging(self, service: Service) -> bool:
         state = self._swarm.state

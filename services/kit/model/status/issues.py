@@ -20,7 +20,7 @@ from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.specs import is_job
-from swarmbus.kit.model.states import Availability, UpdateState
+from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, Availability
 from swarmbus.kit.model.status.finding_text import FINAL_PREFIX, parse_finding_task_name, parse_outcome, without_subject
 from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, Counts
 from swarmbus.kit.model.status.remedy import SuggestedCommand
@@ -212,7 +212,7 @@ def summarize_service(service: Service, status: Counts, issues: Sequence[Issue])
     if is_job(service.spec):
         return (WAIT if status.running else GOOD), ""
     state = None if service.update_status is None else service.update_status.state
-    is_updating = state in {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
+    is_updating = state in UPDATES_IN_PROGRESS
     return (WAIT if is_updating or status.running < status.desired else GOOD), ""
 
 

@@ -51,7 +51,7 @@ from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob, ServiceSpec
-from swarmbus.kit.model.states import DependencyCondition, UpdateState
+from swarmbus.kit.model.states import FINISHED_UPDATES, DependencyCondition
 from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import RELEASE
@@ -61,8 +61,6 @@ from swarmbus.kit.model.workloads.completion import (
     has_health_check,
     is_unscheduled_job,
 )
-
-_SETTLED_UPDATES = frozenset({UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED})
 
 
 class StackProgress:
@@ -137,7 +135,7 @@ class StackProgress:
             step.name in self._changed
             or step.name not in self._precedent.accepted
             or uses_rotated_object(self._plan, service)
-            or (service.update_status is not None and service.update_status.state not in _SETTLED_UPDATES)
+            or (service.update_status is not None and service.update_status.state not in FINISHED_UPDATES)
         )
         baseline = Baseline(
             ports=list_previous_results(self._plan, status, step.name),
