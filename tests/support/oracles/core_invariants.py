@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from math import inf
 from typing import cast
 
@@ -18,7 +18,7 @@ from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.routing.connection_draining import ConnectionDraining
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, indexes_to_bitset
 from swarmbus.dispatcher.core.scheduler.node_index.buckets import NodeLoadBuckets
-from swarmbus.dispatcher.core.scheduler.node_index.exclusive_claims import ExclusiveClaimIndex, KeyT
+from swarmbus.dispatcher.core.scheduler.node_index.exclusive_claims import ExclusiveClaimIndex
 from swarmbus.dispatcher.core.scheduler.node_index.free_resources import (
     FreeResourceIndex,
     size_class,
@@ -118,7 +118,7 @@ def check_free_resources(index: FreeResourceIndex) -> None:
     assert max(classes, default=0) < len(index.at_least), "a row is above all classes"
 
 
-def check_exclusive_claims(index: ExclusiveClaimIndex[KeyT]) -> None:
+def check_exclusive_claims[KeyT: Hashable](index: ExclusiveClaimIndex[KeyT]) -> None:
     """Assert that the sets are consistent with the counts."""
     for key, claim in index._claims.items():
         assert claim.holders, f"claim {key} has no holders"
@@ -126,7 +126,7 @@ def check_exclusive_claims(index: ExclusiveClaimIndex[KeyT]) -> None:
         assert claim.bits == indexes_to_bitset(claim.holders), f"claim {key} is inconsistent"
 
 
-def get_holder_counts_by_claim(index: ExclusiveClaimIndex[KeyT]) -> Mapping[KeyT, Mapping[int, int]]:
+def get_holder_counts_by_claim[KeyT: Hashable](index: ExclusiveClaimIndex[KeyT]) -> Mapping[KeyT, Mapping[int, int]]:
     """Return the holders of all claims."""
     return {key: claim.holders for key, claim in index._claims.items()}
 
