@@ -17,6 +17,7 @@ from typing import NamedTuple
 from swarmbus.kit.model.networking.ip_addresses import unmap_address
 
 V1 = "v1"
+V2 = "v2"
 SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 V1_BYTES_MAX = 107
 V2_FIXED_BYTES = 16
