@@ -21,17 +21,13 @@ from swarmbus.operations.packages.interpreters import (
 )
 from swarmbus.operations.packages.runtime_request import RuntimeRequest, build_update_error
 from swarmbus.operations.packages.uv import UvFailed
+from swarmbus.operations.provision.remote_python import FIND_CERTIFICATES
 
 OLDEST_MINOR: Final = 8
 """Python 3.8 is the oldest version that uv can download for every platform."""
 MIRROR_HINT: Final = f"to use a mirror, set UV_PYTHON_INSTALL_MIRROR, or {MIRROR_VARIABLE} for {CHANNEL}"
 _APPENDED: Final = {
-    "ssl.py": """
-# Added by swarmbus: use the host's CA certificates, or else the bundled ones.
-for _file in ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", sys.base_prefix + "/ssl/cacert.pem"):
-    if os.path.exists(_file):
-        os.environ.setdefault("SSL_CERT_FILE", _file)
-""",
+    "ssl.py": FIND_CERTIFICATES,
     "zoneinfo/__init__.py": """
 # Added by swarmbus: if the host lacks a time zone, use the bundled one.
 reset_tzpath((*_tzpath.TZPATH, __import__("sys").base_prefix + "/lib/zoneinfo"))

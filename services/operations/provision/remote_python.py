@@ -34,6 +34,14 @@ _LATER_COPY = "lib/cpython-"
 MANIFEST = "copy.json"
 """Lists the files of a copy, and either the path and modification time of the original or the version of an upload."""
 COPY_FAILED = "cannot copy Python into the installation"
+FIND_CERTIFICATES = """
+# Added by swarmbus: use the host's CA certificates, or else the bundled ones.
+for _file in ("/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", sys.base_prefix + "/ssl/cacert.pem"):
+    if os.path.exists(_file):
+        os.environ.setdefault("SSL_CERT_FILE", _file)
+"""
+"""Appended to the ``ssl`` module of a conda build, which otherwise looks only in its installation directory."""
+_CONDA_CERTIFICATES = "ssl/cacert.pem"
 _DESCRIBE = "import asyncio, ctypes, json, os, ssl, sys, zlib; "
 _DESCRIBE += "print(json.dumps([os.path.realpath(each) for each in "
 _DESCRIBE += "(sys._base_executable, sys.base_prefix, os.path.dirname(os.__file__))]))"
@@ -201,6 +209,8 @@ def _copy_python(program: Path, copy: Path) -> str:
         shutil.copytree(str(library), str(target), ignore=_EXCLUDED, copy_function=_copy_file)
         modules = [library / each.relative_to(target) for each in target.rglob("*.so")]
         search_path = _copy_libraries([original, *modules], copy / "lib")
+        if (prefix / _CONDA_CERTIFICATES).is_file():
+            _relocate_conda_build(prefix, copy, target)
         executable.parent.mkdir()
         executable.write_bytes(set_library_path(original.read_bytes(), search_path))
         executable.with_name("python3").symlink_to(executable.name)
@@ -213,6 +223,27 @@ def _copy_python(program: Path, copy: Path) -> str:
     if copy.resolve() not in _describe_python(executable)[2].parents:
         raise OSError(f"{original} cannot run in another directory")
     return library.name
+
+
+def _relocate_conda_build(prefix: Path, copy: Path, library: Path) -> None:
+    """Make a copy independent of ``prefix``, which may be deleted or belong to any user.
+
+    OpenSSL's configuration there could load code. The one in /etc/ssl may have options that only the host's build knows.
+    """
+
+    def replace(found: re.Match[bytes]) -> bytes:
+        # The paths are C strings, so each keeps its position and is padded.
+        directory = b"/etc" if found[1].startswith(b"/ssl/cert") else b"/usr"
+        return (directory + found[1]).ljust(len(found[0]), b"\0")[: len(found[0])]
+
+    for each in copy.glob("lib/libcrypto.so*"):
+        each.write_bytes(re.sub(re.escape(os.fsencode(prefix)) + rb"(/[^\0]*)", replace, each.read_bytes()))
+    for each in library.glob("_sysconfig*"):
+        each.write_bytes(re.sub(rb"""(\bTZPATH['"]: ['"])[^'"]*""", rb"\1/usr/share/zoneinfo", each.read_bytes()))
+    (copy / _CONDA_CERTIFICATES).parent.mkdir()
+    _copy_file(str(prefix / _CONDA_CERTIFICATES), str(copy / _CONDA_CERTIFICATES))
+    with (library / "ssl.py").open("a") as file:
+        file.write(FIND_CERTIFICATES)
 
 
 def _describe_python(program: Path) -> list[Path]:

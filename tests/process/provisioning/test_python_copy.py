@@ -23,6 +23,12 @@ from swarmbus.operations.provision.remote_python import (
 
 pytestmark = [pytest.mark.ci, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 PROGRAM = "import bz2, ctypes, hashlib, lzma, pyexpat, sqlite3, ssl, sys, zlib; print(sys.prefix)"
+OPENSSL_DIRECTORIES = """
+import _ssl, ctypes
+describe = ctypes.CDLL(getattr(_ssl, "__file__", None)).OpenSSL_version
+describe.restype = ctypes.c_char_p
+print(*map(describe, (4, 5, 8)))  # The directories of the configuration, the engines, and the providers.
+"""
 
 
 def run(*command: str | Path) -> str:
@@ -61,6 +67,17 @@ def test_copy_uses_system_openssl_and_is_refreshed_after_python_update(venv: Pat
     os.chown(planted, 65534, 65534)
     (venv / "python/copy.json").write_text(json.dumps(current | {"original": planted}))
     assert find_python_to_copy(venv) is None
+
+
+def test_copy_reads_no_certificates_or_settings_from_directory_of_original(tmp_path: Path) -> None:
+    run(sys.executable, "-m", "venv", "--without-pip", tmp_path)
+    assert keep_python(tmp_path) == ""
+    set_location(tmp_path, tmp_path)
+    python = ("env", "-i", tmp_path / "bin/python3", "-Ic")
+    paths = run(*python, "import ssl, zoneinfo; print(ssl.get_default_verify_paths(), zoneinfo.TZPATH)")
+    version = run(*python, OPENSSL_DIRECTORIES)
+    assert f"{Path(sys.base_prefix).resolve()}/" not in paths + version
+    assert int(run(*python, "import ssl; print(ssl.create_default_context().cert_store_stats()['x509_ca'])")) > 0
 
 
 def test_environment_keeps_its_python_when_copy_fails(venv: Path, monkeypatch: pytest.MonkeyPatch) -> None:
