@@ -436,7 +436,7 @@ def install_release(install_dir: Path, old: Path, request: dict[str, Any]) -> No
 
     with stage_installation(install_dir, prepare) as (staging, _):
         if request.get("replaces_python"):
-            check_drivers(install_dir, staging)
+            check_drivers(list_drivers(install_dir) - list_drivers(staging), install_dir)
         write_missing_programs(staging, install_dir)
         os.replace(str(install_dir), str(old))
         os.replace(str(staging), str(install_dir))
@@ -473,13 +473,14 @@ def replace_python(staging: Path, upload: bytes) -> None:
             pip.extractall(str(packages))  # noqa: S202 - it is part of Python
 
 
-def check_drivers(install_dir: Path, staging: Path) -> None:
-    """Exit if a driver that loads in an installation doesn't load in its replacement."""
-    before, after = (
-        run_command(str(each / "bin" / "python3"), "-I", "-c", _PRINT_WORKING_DRIVERS).stdout
-        for each in (install_dir, staging)
-    )
-    for driver in sorted(set(re.findall(r"(?m)^driver .+", before)) - set(after.splitlines())):
+def list_drivers(install_dir: Path) -> set[str]:
+    """Return the drivers that load in an installation."""
+    output = run_and_get_output(str(install_dir / "bin" / "python3"), "-I", "-c", _PRINT_WORKING_DRIVERS)
+    return set(re.findall(r"(?m)^driver .+", output))
+
+
+def check_drivers(lost: set[str], install_dir: Path) -> None:
+    for driver in sorted(lost):
         sys.exit(
             f"the {driver} does not load with the new version and its Python, so the node was not changed: update or "
             f"remove the driver's package in {install_dir}, and run this command again"
@@ -498,11 +499,14 @@ def install_package(install_dir: Path, old: Path, request: dict[str, Any]) -> No
         copy = sibling_path(install_dir, "new")
         shutil.copytree(str(install_dir), str(copy), symlinks=True)
         os.replace(str(copy), str(old))
+        drivers = list_drivers(install_dir)
         done = run_package_command("dpkg", "--install", str(package))
-    if done.returncode:
+    lost = set() if done.returncode else drivers - list_drivers(install_dir)
+    if done.returncode or lost:
         # Restore the old files, because dpkg leaves the new ones installed if it detects a missing dependency after
         # unpacking them.
         roll_back(install_dir, old)
+        check_drivers(lost, install_dir)
         sys.exit(" ".join(done.stderr.partition("\n\n")[0].split()))
 
 

@@ -35,6 +35,7 @@ home = Path(sys.argv[1])
 remote_upgrade.as_owner(home, lambda: Path(home, "who").write_text(str(os.geteuid())))
 """
 UNPRIVILEGED_UID = 65534
+POSTINST = Path(__file__).parents[3] / "packaging/debian/postinst"
 
 
 class PackagedHost:
@@ -107,6 +108,58 @@ def test_previous_release_is_kept_when_new_package_has_missing_dependency(machin
     )
     assert machine.installed_release == "older"
     assert [path.name for path in machine.install_dir.parent.iterdir()] == ["swarmbus"]
+
+
+def test_previous_release_is_kept_when_new_package_loses_a_driver(machine: PackagedHost, tmp_path: Path) -> None:
+    for root, output in ((machine.root, "driver mine"), (tmp_path / "built", "")):
+        (python := root / "opt/swarmbus/bin/python3").parent.mkdir(parents=True)
+        python.write_text(f"#!/bin/sh\necho {output}\n")
+        python.chmod(0o755)
+    assert "the driver mine does not load" in machine.install_package()
+    assert machine.installed_release == "older"
+
+
+@pytest.fixture
+def unpacked(tmp_path: Path) -> Path:
+    """An installation that dpkg has just moved from Python 3.11 to 3.15."""
+    home = tmp_path / "swarmbus"
+    for root, python in ((home / "previous", "python3.11"), (home, "python3.15")):
+        for name in ("bin", f"python/lib/{python}", "python/bin", f"lib/{python}/site-packages"):
+            (root / name).mkdir(parents=True)
+        shutil.copy("/bin/cat", root / "python/bin" / python)
+        (root / "python/bin/python3").symlink_to(python)
+        (root / "bin" / python).symlink_to(f"../python/bin/{python}")
+    (home / "bin/python3").symlink_to(Path(sys.executable).resolve())
+    return home
+
+
+def configure_package(home: Path) -> None:
+    """Run the part of postinst that changes only the installation."""
+    script, end, _ = POSTINST.read_text().partition("\nrm -rf previous\n")
+    assert end
+    subprocess.run(("sh", "-c", script.replace("/opt/swarmbus", str(home))), check=True)
+
+
+@pytest.mark.ci
+def test_package_moves_only_added_packages_to_new_python(unpacked: Path) -> None:
+    old, new = unpacked / "previous/lib/python3.11/site-packages", unpacked / "lib/python3.15/site-packages"
+    for packages, name, version in ((old, "mine", 1), (old, "backports_zstd", 1), (old, "own", 1), (new, "own", 2)):
+        (about := packages / f"{name}-{version}.dist-info").mkdir()
+        (about / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
+        (about / "RECORD").write_text(f"{about.name}/METADATA,,\n{about.name}/RECORD,,\n{name}{version}.py,,\n")
+        (packages / f"{name}{version}.py").touch()
+    configure_package(unpacked)
+    assert sorted(os.listdir(new)) == ["mine-1.dist-info", "mine1.py", "own-2.dist-info", "own2.py"]
+
+
+@pytest.mark.ci
+def test_package_keeps_python_of_process_that_started_before_rollback(unpacked: Path) -> None:
+    replaced = shutil.copytree(unpacked / "previous", unpacked.with_suffix(".in-use") / "replaced", symlinks=True)
+    with subprocess.Popen((replaced / "bin/python3.11",), stdin=subprocess.PIPE):
+        configure_package(unpacked)
+    assert (unpacked / "python/lib/python3.11").is_dir()
+    configure_package(unpacked)
+    assert not (unpacked / "python/lib/python3.11").exists()
 
 
 @pytest.mark.ci
