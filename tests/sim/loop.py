@@ -69,12 +69,14 @@ class InlineExecutor(Executor):
     """Runs work immediately, in the loop's thread."""
 
     def submit[ResultT](self, fn: Callable[..., ResultT], /, *args: Any, **kwargs: Any) -> Future[ResultT]:
-        """Run the function and return its finished future."""
+        """Run the function. As with a thread, its result follows the callbacks that it has scheduled."""
         future: Future[ResultT] = Future()
+        future.set_running_or_notify_cancel()
+        loop = asyncio.get_running_loop()
         try:
-            future.set_result(fn(*args, **kwargs))
+            loop.call_soon(future.set_result, fn(*args, **kwargs))
         except Exception as error:  # noqa: BLE001 - the future passes it to the awaiting task
-            future.set_exception(error)
+            loop.call_soon(future.set_exception, error)
         return future
 
 

@@ -44,7 +44,7 @@ class Rig:
 
     async def connect(self) -> Client:
         reader, writer = await asyncio.open_unix_connection(self.sockets.get_path(TASK))
-        self._stack.callback(writer.transport.abort)
+        self._stack.callback(lambda: writer.transport.abort())  # noqa: PLW0108 - keeps the writer until then
         return reader, writer
 
 

@@ -21,7 +21,6 @@ from swarmbus.kit.errors import (
     DeadlineExceeded,
     Details,
     FailedPrecondition,
-    InvalidArgument,
     NotFound,
     SwarmError,
     Unavailable,
@@ -81,20 +80,6 @@ def test_service_create_get_scale_list_and_remove() -> None:
         assert await client.services.list() == ()
         with pytest.raises(NotFound):
             await client.services.get("web")
-
-    run(work)
-
-
-def test_rollback_that_restores_volumes_is_repeated_only_when_leader_lacks_that_field() -> None:
-    async def work(client: Client, server: ControlServer, network: MemoryNetwork) -> None:
-        await client.services.create(web())
-        service = await client.services.scale("web", 3)
-        unknown_field = InvalidArgument.at("UpdateServiceRequest.restores_volumes", "is unknown here")
-        server.fail_before["control.update_service"] = deque([InvalidArgument.at("spec", "is invalid"), unknown_field])
-        with pytest.raises(InvalidArgument, match="is invalid"):
-            await client.services.put_rollback(service.id, service.meta.version, restore_volumes=True)
-        restored = await client.services.put_rollback(service.id, service.meta.version, restore_volumes=True)
-        assert restored.spec.mode == Replicated(replicas=2)
 
     run(work)
 

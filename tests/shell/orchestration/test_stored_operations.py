@@ -15,13 +15,15 @@ from msgspec.structs import replace
 from swarmbus.client.connection import RUNS_ON_LEADER, is_isolated_from_host
 from swarmbus.client.task_exec import LEADER_OUTPUT_BYTES_MAX, Exec
 from swarmbus.dispatcher.core.control import stored_operations as rules
+from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
 from swarmbus.dispatcher.shell import stored_operations as runner
+from swarmbus.dispatcher.shell.app import DispatcherApp
 from swarmbus.kit import errors
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.extensions import OPERATIONS_KIND
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.users import UserRole, decode_user, encode_user_resource
-from swarmbus.kit.model.states import LogStream, Role
+from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.stored_operations import (
     VALUE_BYTES_MAX,
@@ -38,7 +40,6 @@ from swarmbus.operations.stored.progress import record_progress
 from swarmbus.operations.stored.submission import follow_operation, run_operation, submit_operation
 from tests.shell.releases.test_releases import HOST_ACCESS, Blog, acting_as, render, run
 from tests.support.running import run_async
-from tests.support.simulated.convergence import a_node
 from tests.support.waiting import eventually
 
 __all__ = ["run"]
@@ -286,12 +287,10 @@ def test_invalid_arguments_are_rejected_and_history_is_limited(check: Any, monke
     check(test)
 
 
-def test_command_runs_operation_itself_while_manager_has_earlier_version(check: Any) -> None:
+def test_command_runs_operation_itself_in_safe_mode(check: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(work: Work) -> None:
-        old = a_node("old")
-        work.blog.swarm.write(
-            create(replace(old, role=Role.MANAGER, spec=replace(old.spec, desired_role=Role.MANAGER)))
-        )
+        status = SafeModeStatus(manager="m", failures=(), remaining_s=60)
+        monkeypatch.setattr(DispatcherApp, "safe_mode", lambda _: status)
         command = asyncio.create_task(run_operation(work.context, work.kind, Request()))
         await eventually(lambda: work.calls)
         command.cancel()

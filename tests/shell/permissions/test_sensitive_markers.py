@@ -32,6 +32,7 @@ from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import control, logs
 from swarmbus.kit.messages.exec import OPEN
 from swarmbus.kit.messages.method import USER, Call
+from swarmbus.kit.messages.node_storage import MEASURE_NODE
 from swarmbus.kit.messages.redaction import needs_no_redaction, redact_for_role
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.messages.supervise import Facts
@@ -273,7 +274,8 @@ def test_control_api_sends_marker_only_to_admin(tmp_path: Path, user: str) -> No
                     [await manager.call(user, method, each) for each in build_requests(method, manager.refs)]
                 )
                 for method in VIEWER_METHODS
-                if method not in (logs.SUBSCRIBE, OPEN)  # These streams have only the output and the usage of tasks.
+                # An agent answers these, with only the output and the usage of its tasks and disks.
+                if method not in (logs.SUBSCRIBE, OPEN, MEASURE_NODE)
             }
         copies = {f"control.{name}" for name in ("list_services", "list_tasks", "get_task", "watch", "history")}
         assert {name for name, text in replies.items() if "X-Key" in text} >= copies, replies["control.list_services"]
