@@ -44,6 +44,7 @@ EXCEPTIONS = {
     "kit/model/previous_release/status_parsing.py": "reads a status without a typed reason",
     "kit/model/previous_release/database_servers.py": "reads the error of a server that runs its old code",
     "agent/shell/driver_calls.py": "reads the error of a driver that follows the example of 0.5.0",
+    "operations/upgrade/hosts.py": "reads the failure of a script on a host, which is only a sentence",
     "kit/model/status/status_text.py": "classifies text for display, and finds a canary that is paused without evidence",
     "kit/model/status/finding_text.py": "shortens findings for display",
     "kit/model/status/backup_messages.py": "reads the results of backup tasks, which have no fields",
