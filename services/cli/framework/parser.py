@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 from swarmbus.cli.framework.docker_hints import explain_unsupported_flag, find_equivalent_flag
 from swarmbus.spec.flags.checking_parser import CheckingParser
 from swarmbus.spec.suggestions import did_you_mean as did_you_mean
+from swarmbus.spec.suggestions import find_closest_name
 
 SETTING = "BOOL"
 """The metavar of Boolean flags, which are true when given alone and also accept ``true`` or ``false``."""
@@ -48,7 +49,6 @@ class CommandParser(CheckingParser):
         raise UsageError(_simplify_error(message), f"see `{self.prog} --help`")
 
     def read(self, arguments: Sequence[str]) -> argparse.Namespace:
-        values: argparse.Namespace
         values = argparse.Namespace()
         _, unknown = self.parse_known_args(self._join_dashed_flag_values(arguments), values)
         # A list of positional arguments continues after a flag, where argparse ends it.
@@ -142,8 +142,12 @@ class CommandParser(CheckingParser):
         name = find_equivalent_flag(self.prog.partition(" ")[2], flag)
         if name:
             raise UsageError(f"unknown flag {flag}", f"use {name}")
-        known = [name for action in self._actions for name in action.option_strings if name.startswith("--")]
-        raise UsageError(f"unknown flag {flag}", did_you_mean(flag, known) or f"see `{self.prog} --help`")
+        # Compare the names without their dashes, which would make any two short flags look similar.
+        known = [name[2:] for name in self.flags if name.startswith("--")]
+        typed = flag.lstrip("-")
+        similar = [name for name in known if name.startswith(f"{typed}-")] or [find_closest_name(typed, known)]
+        hint = f"did you mean --{' or --'.join(similar)}?" if similar[0] else f"see `{self.prog} --help`"
+        raise UsageError(f"unknown flag {flag}", hint)
 
 
 def create_help_formatter(prog: str) -> argparse.HelpFormatter:
