@@ -10,7 +10,7 @@ from swarmbus.client.connection import ControlConnection
 from swarmbus.features.releases import messages as releases
 from swarmbus.features.releases.build_records import BuildRecord, format_builds
 from swarmbus.features.releases.records import Release, ReleasePlan
-from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.previous_release.unknown_fields import ignore_unknown_field
 from swarmbus.kit.model.syntax.image_names import split_image
 
 
@@ -31,11 +31,8 @@ class Releases:
 
     async def start(self, plan: ReleasePlan) -> Release:
         """Start a release on the leader. ``deploy_stack`` builds the plan and calls this."""
-        try:
+        with ignore_unknown_field("StartReleaseRequest.plan.drops_protections"):
             return await self._start(plan)
-        except InvalidArgument as error:  # A leader of 0.5.0 lets ports lose protections without this field.
-            if not error.has_unknown_field("StartReleaseRequest.plan.drops_protections"):
-                raise
         return await self._start(replace(plan, drops_protections=False))
 
     async def _start(self, plan: ReleasePlan) -> Release:
@@ -67,4 +64,8 @@ class Releases:
 
     async def save_build(self, stack: str, record: BuildRecord) -> None:
         """Store a build record. ``deploy_stack`` calls this."""
-        await self._connection.order(releases.SAVE_BUILD, releases.SaveBuildRequest(stack=stack, record=record))
+        request = releases.SaveBuildRequest(stack=stack, record=record)
+        with ignore_unknown_field("SaveBuildRequest.record.input_digest"):
+            await self._connection.order(releases.SAVE_BUILD, request)
+            return
+        await self._connection.order(releases.SAVE_BUILD, replace(request, record=replace(record, input_digest="")))

@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from swarmbus.client.connection import ControlConnection
 from swarmbus.features.applications.builders import packaging
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.cluster_builds.source_jobs import select_pins
@@ -22,6 +23,7 @@ from swarmbus.features.releases.core.build_log import LOG_LENGTH_MAX, BuildLog
 from swarmbus.features.releases.objects import BUILD_KIND
 from swarmbus.features.releases.workflows.planning import build as planning
 from swarmbus.kit.errors import (
+    UNKNOWN_FIELD,
     FailedPrecondition,
     InvalidArgument,
     NotFound,
@@ -189,3 +191,19 @@ def test_invalid_record_is_read_within_limits() -> None:
     record = BuildRecord(packed_log=zlib.compress(b"a" * (8 << 20)), packed_pins=b"invalid")
     assert (len(record.unpack_log()), record.unpack_pins()) == (4 * LOG_LENGTH_MAX, {})
     assert pack_build("", "", {"a#0": "a=https://example.org", "b#0": "b=1"}).unpack_pins() == {"b#0": "b=1"}
+
+
+def test_leader_without_input_digests_stores_log(run: Any, source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    order = ControlConnection.order
+
+    async def reject_digest(connection: Any, method: Any, request: Any) -> Any:
+        if getattr(getattr(request, "record", None), "input_digest", ""):
+            raise InvalidArgument.at("SaveBuildRequest.record.input_digest", UNKNOWN_FIELD)
+        return await order(connection, method, request)
+
+    async def test(blog: Blog) -> None:
+        await deploy(blog, source, "env")
+        assert (await read_log(blog)).endswith("acme 3\n")
+
+    monkeypatch.setattr(ControlConnection, "order", reject_digest)
+    run(test)

@@ -1,11 +1,11 @@
-"""A 0.5.0 leader removes a port's protections without a confirmation, and rejects the fields that give one."""
+"""A 0.5.0 leader rejects newer fields. It needs neither a build's input digest nor a confirmation to drop protections."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from swarmbus.kit.errors import UNKNOWN_FIELD, InvalidArgument
+from swarmbus.kit.errors import InvalidArgument
 
 
 @contextmanager
@@ -14,5 +14,5 @@ def ignore_unknown_field(path: str) -> Iterator[None]:
     try:
         yield
     except InvalidArgument as error:
-        if not any(each.path == path and each.reason == UNKNOWN_FIELD for each in error.problems):
+        if not error.has_unknown_field(path):
             raise
