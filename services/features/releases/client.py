@@ -31,8 +31,9 @@ class Releases:
 
     async def start(self, plan: ReleasePlan) -> Release:
         """Start a release on the leader. ``deploy_stack`` builds the plan and calls this."""
-        with ignore_unknown_field("StartReleaseRequest.plan.drops_protections"):
-            return await self._start(plan)
+        if plan.drops_protections:
+            with ignore_unknown_field("StartReleaseRequest.plan.drops_protections"):
+                return await self._start(plan)
         return await self._start(replace(plan, drops_protections=False))
 
     async def _start(self, plan: ReleasePlan) -> Release:
@@ -65,7 +66,8 @@ class Releases:
     async def save_build(self, stack: str, record: BuildRecord) -> None:
         """Store a build record. ``deploy_stack`` calls this."""
         request = releases.SaveBuildRequest(stack=stack, record=record)
-        with ignore_unknown_field("SaveBuildRequest.record.input_digest"):
-            await self._connection.order(releases.SAVE_BUILD, request)
-            return
+        if record.input_digest:
+            with ignore_unknown_field("SaveBuildRequest.record.input_digest"):
+                await self._connection.order(releases.SAVE_BUILD, request)
+                return
         await self._connection.order(releases.SAVE_BUILD, replace(request, record=replace(record, input_digest="")))
