@@ -10,7 +10,7 @@ from swarmbus.kit.runtime.clock import Clock
 
 
 class Poll:
-    """Paces an ``async for`` loop, which ends after the first attempt that finishes at or past the deadline.
+    """Paces an ``async for`` loop, which stops after the first attempt that finishes at or past the deadline.
 
     The first attempt starts immediately, and the deadline never interrupts one. This isn't a generator, because the
     event loop would start a task to close each generator that a loop leaves early.

@@ -53,7 +53,7 @@ def test_node_that_fails_on_new_python_returns_to_old_one(swarm: InstalledSwarm)
     assert not (swarm.install_dir / "lib" / NEW).exists()
 
 
-def test_upgrade_keeps_packages_or_refuses_and_removes_old_python_once_unused(swarm: InstalledSwarm) -> None:
+def test_upgrade_keeps_packages_or_rejects_and_removes_old_python_once_unused(swarm: InstalledSwarm) -> None:
     home, packages = swarm.install_dir, find_site_packages(swarm.install_dir)
     (compiled := packages / "fast.cpython-311-x86_64-linux-gnu.so").touch()
     assert f"compiled for the old one: {compiled.name}" in swarm.swarmctl("node", "upgrade", code=1)

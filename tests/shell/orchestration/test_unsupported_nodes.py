@@ -1,4 +1,4 @@
-"""The leader rejects a node whose version is too old to run beside it."""
+"""The leader rejects a node whose version is too old to run next to it."""
 
 from __future__ import annotations
 
