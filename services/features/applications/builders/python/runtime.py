@@ -51,7 +51,7 @@ from swarmbus.operations.packages.interpreters import Interpreter
 from swarmbus.operations.packages.python_target import Target
 from swarmbus.operations.packages.uv import UvFailed
 
-_LAYOUT: Final = 3
+_LAYOUT: Final = 4
 """The version of the cache layout. Change it whenever a code change makes the same inputs produce other files."""
 _EXCLUDED: Final = shutil.ignore_patterns(
     "__pycache__", "test", "tests", "idlelib", "ensurepip", "include", "share", "config-*", "*.a", "site-packages"
@@ -323,6 +323,7 @@ class RuntimeBuilder:
             shutil.copytree(
                 source, tree, symlinks=True, ignore=_EXCLUDED, copy_function=_copy_stripped, dirs_exist_ok=True
             )
+            make_self_contained(tree, source)
             for script in (tree / "bin").iterdir():
                 if script.name != name:
                     script.unlink()
@@ -348,6 +349,16 @@ class RuntimeBuilder:
 
         with ThreadPoolExecutor(os.cpu_count(), "bytecode") as pool:
             list(pool.map(compile_batch, range(min(_BATCHES, len(modules)))))
+
+
+def make_self_contained(tree: Path, source: Path) -> None:
+    """Redirect the links that leave a copy of ``source``, or remove those to other files. A node would reject them."""
+    for name in list(walk_files(tree)):
+        link = tree / name
+        if link.is_symlink() and not link.resolve().is_relative_to(tree.resolve()):
+            link.unlink()
+            if (target := (source / name).resolve()).is_relative_to(source.resolve()):
+                link.symlink_to(os.path.relpath(target, (source / name).parent.resolve()))
 
 
 def find_site_packages(tree: Path) -> Path:
