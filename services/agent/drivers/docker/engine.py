@@ -676,8 +676,14 @@ class DockerEngineClient:
     async def _open_async_stream(
         self, open_stream: Callable[[docker.APIClient], CancellableStream]
     ) -> AsyncGenerator[AsyncGenerator[Any]]:
-        stream = await self._call_in_thread_pool(open_stream)
-        pump = AsyncStreamAdapter(stream)
+        opened: list[CancellableStream] = []
+        try:
+            await self._call_in_thread_pool(lambda client: opened.append(open_stream(client)))
+        except asyncio.CancelledError:  # The thread has finished, and may have opened the stream.
+            for stream in opened:
+                stream._response.close()
+            raise
+        pump = AsyncStreamAdapter(opened[0])
         try:
             yield pump.items()
         finally:
