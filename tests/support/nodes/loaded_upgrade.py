@@ -116,8 +116,8 @@ class _Scenario:
     def _write_application(self) -> None:
         self._app.mkdir()
         shutil.copy(ROOT / "tests/support/programs/ledger_app.py", self._app / "app.py")
-        for name in ("requirements.txt", ".python-version"):
-            shutil.copy(ROOT / "examples/todo" / name, self._app)
+        shutil.copy(ROOT / "examples/todo/requirements.txt", self._app)
+        (self._app / ".python-version").write_text("3.11\n")  # as in the previous version's example
         (self._app / "Procfile").write_text(PROCFILE)
         (self._app / "version").write_text("v1")
         assert INTERPRETER is not None
