@@ -52,6 +52,7 @@ for modules, names in LINUX_ONLY.items():
         for name in names.split():
             vars(module).pop(name, None)
 importlib.reload(selectors)  # It chose epoll when ``socket`` imported it.
+os.process_cpu_count = os.cpu_count
 for name in ("urllib.request", "uuid"):  # On macOS, these import modules or run programs that Linux lacks.
     __import__(name)
 sysconfig.get_config_vars()  # The name of the file with these variables depends on the platform.
