@@ -97,7 +97,8 @@ class _Scenario:
         self._acknowledged: set[str] = set()
         self._environment = clean_environment() | language_runtimes.build_offline_environment(directory)
         self._environment |= {"HOME": str(directory), "XDG_CONFIG_HOME": str(directory), "SWARM_SOCKET": "prod"}
-        self._environment["PATH"] = f"{directory}:{os.environ['PATH']}"
+        # 0.5.0 can't upload a Python with links to the host's files, which the one that runs the tests may have.
+        self._environment["PATH"] = f"{directory}:{sys.prefix}/interpreter/bin:{os.environ['PATH']}"
         ssh_machine.write_shared_ssh(directory, servers)
 
     def run(self, pause_s: float) -> UpgradeResult:
@@ -116,8 +117,8 @@ class _Scenario:
     def _write_application(self) -> None:
         self._app.mkdir()
         shutil.copy(ROOT / "tests/support/programs/ledger_app.py", self._app / "app.py")
-        shutil.copy(ROOT / "examples/todo/requirements.txt", self._app)
-        (self._app / ".python-version").write_text("3.11\n")  # as in the previous version's example
+        for name in ("requirements.txt", ".python-version"):
+            shutil.copy(ROOT / "examples/todo" / name, self._app)
         (self._app / "Procfile").write_text(PROCFILE)
         (self._app / "version").write_text("v1")
         assert INTERPRETER is not None
