@@ -20,6 +20,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from swarmbus.features.applications.builders.python.runtime import make_self_contained
 from tests.support.clients.http_load import HttpLoad
 from tests.support.hosts import ssh_machine
 from tests.support.hosts.netns import BridgedHosts
@@ -97,8 +98,7 @@ class _Scenario:
         self._acknowledged: set[str] = set()
         self._environment = clean_environment() | language_runtimes.build_offline_environment(directory)
         self._environment |= {"HOME": str(directory), "XDG_CONFIG_HOME": str(directory), "SWARM_SOCKET": "prod"}
-        # 0.5.0 can't upload a Python with links to the host's files, which the one that runs the tests may have.
-        self._environment["PATH"] = f"{directory}:{sys.prefix}/interpreter/bin:{os.environ['PATH']}"
+        self._environment["PATH"] = f"{directory}:{os.environ['PATH']}"
         ssh_machine.write_shared_ssh(directory, servers)
 
     def run(self, pause_s: float) -> UpgradeResult:
@@ -123,7 +123,8 @@ class _Scenario:
         (self._app / "version").write_text("v1")
         assert INTERPRETER is not None
         name = f"cpython-{full_version()}-linux-{NATIVE_ARCH}-gnu"
-        shutil.copytree(INTERPRETER, Path(self._environment["UV_PYTHON_INSTALL_DIR"], name), symlinks=True)
+        copy = shutil.copytree(INTERPRETER, Path(self._environment["UV_PYTHON_INSTALL_DIR"], name), symlinks=True)
+        make_self_contained(copy, INTERPRETER)  # 0.5.0 can't deploy a Python with links to the host's files.
 
     def _create_cluster(self) -> None:
         for number, (server, address) in enumerate(zip(self._servers, self._addresses, strict=True)):
