@@ -82,15 +82,13 @@ class UserAccountCache:
             users = known if self.by_key is None else self.by_key
             current = {key: user for key, user in users.items() if now < user.ends_at and key == user.public_key}
             for key, user in sorted(known.items()):
-                error: SwarmError
                 if key not in current:
                     error = Unauthenticated(f"access for {user.name} was revoked or has expired")
                     self._log.info("disconnecting user whose access was revoked or has expired", user=user.name)
+                    asyncio.get_running_loop().call_later(DISCONNECT_DELAY_S, listener.cut, key, error)
                 elif not current[key].has_permissions_of(user):
-                    error = build_permissions_changed_error(user)
-                else:
-                    continue
-                asyncio.get_running_loop().call_later(DISCONNECT_DELAY_S, listener.cut, key, error)
+                    # A later connection already has the new permissions, and closing it could lose a write's reply.
+                    listener.cut_later(key, build_permissions_changed_error(user), DISCONNECT_DELAY_S)
             known = current
             recheck_streams()
             ends = (*(each.ends_at for each in current.values()), *(each.ends_at for each in self.sessions.values()))

@@ -59,6 +59,16 @@ class AcceptedConnections:
         for connection in [connection for connection in self._live if connection.peer.public_key == public_key]:
             connection.kill(error)
 
+    def cut_later(self, public_key: bytes, error: SwarmError, delay_s: float) -> None:
+        current = [connection for connection in self._live if connection.peer.public_key == public_key]
+
+        def kill() -> None:
+            for connection in current:
+                if connection in self._live:
+                    connection.kill(error)
+
+        asyncio.get_running_loop().call_later(delay_s, kill)
+
     def demote(self, node_id: str) -> None:
         """Cancel a node's manager-only calls and streams."""
         for connection in [connection for connection in self._live if connection.peer.node_id == node_id]:

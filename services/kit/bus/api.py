@@ -65,6 +65,9 @@ class Listener(Protocol):
     def cut(self, public_key: bytes, why: SwarmError) -> None:
         """Close the open connections of the peer with this public key. The peer may reconnect."""
 
+    def cut_later(self, public_key: bytes, why: SwarmError, delay_s: float) -> None:
+        """Like ``cut``, after a delay. A connection that opens in the meantime stays open."""
+
     def revoke(self, public_key: bytes) -> None:
         """Reject the peer with this public key from now on, and close its open connections immediately."""
 

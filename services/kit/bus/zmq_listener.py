@@ -191,6 +191,9 @@ class ZmqListener(RouterSocket):
     def cut(self, public_key: bytes, why: SwarmError) -> None:
         self.connections.cut(public_key, why)
 
+    def cut_later(self, public_key: bytes, why: SwarmError, delay_s: float) -> None:
+        self.connections.cut_later(public_key, why, delay_s)
+
     def revoke(self, public_key: bytes) -> None:
         self.cut(public_key, Unauthenticated("the peer's public key is revoked"))
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.gateway.core.authorization.role_permissions import CHECKED_BY_LEADER, MINIMUM_ROLE
 from swarmbus.gateway.core.forwarding import RequestOrigin
@@ -126,6 +127,32 @@ def sent(method: Any, message: Any) -> Any:
     """Send a request as an operator, and return the reply. A request to create an object goes to an empty cluster."""
     objects = () if ".create_" in method.name else (SERVICE, SECRET, CONFIG, NETWORK, TASK, TEMPLATE)
     return send(OPERATOR, method, message, *objects)
+
+
+def test_changed_permissions_close_only_earlier_connections() -> None:
+    async def scenario() -> None:
+        network = MemoryNetwork()
+        manager = MemoryBus(network, Caller(node_id="m1", role=MANAGER), host="m1")
+        listener = await manager.listen_remote("m1", 1, Table())
+        visitor = MemoryBus(network, Caller(role=USER, public_key=OPERATOR.public_key), host="laptop")
+        address = RemoteAddress(host="m1", port=1, certificate=b"")
+        users = UserAccountCache(SharedConnection(make_local_dialer(manager, "raft.sock")), SettableClock())
+        users.by_key = {OPERATOR.public_key: OPERATOR}
+        async with TaskOwner("users") as owner:
+            earlier, checked = await visitor.dial(address), asyncio.Event()
+            owner.spawn("cut", users.disconnect_revoked(listener, checked.set))
+            await checked.wait()
+            checked.clear()
+            users.by_key = {OPERATOR.public_key: replace(OPERATOR, stacks=("other",))}
+            users._changes.notify_all()
+            await checked.wait()
+            later = await visitor.dial(address)
+            assert "have changed" in str(await earlier.wait_lost())
+            assert (later.lost, len(listener.connections)) == (None, 1)
+        await visitor.close()
+        await manager.close()
+
+    run_async(scenario(), timeout_s=10.0)
 
 
 def test_temporary_clock_jump_does_not_lock_user_out() -> None:

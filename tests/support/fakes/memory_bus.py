@@ -301,6 +301,9 @@ class MemoryListener:
         """See ``api.Listener``."""
         self.connections.cut(public_key, why)
 
+    def cut_later(self, public_key: bytes, why: SwarmError, delay_s: float) -> None:
+        self.connections.cut_later(public_key, why, delay_s)
+
     def revoke(self, public_key: bytes) -> None:
         """Reject this key from now on, and close its connections."""
         self._revoked.add(public_key)
