@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.canary.loop import CanaryLoop
 from swarmbus.dispatcher.core.leases.loop import LeaseLoop
 from swarmbus.dispatcher.core.local_volumes.bind_directories import BindDirectoryLoop
 from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
+from swarmbus.dispatcher.core.migrations.operator_records import OperatorRecordMigration
 from swarmbus.dispatcher.core.orchestrator.constraint_enforcer import ConstraintEnforcer
 from swarmbus.dispatcher.core.orchestrator.global_mode import GlobalServiceLoop
 from swarmbus.dispatcher.core.orchestrator.jobs import CronScheduleLoop, JobLoop
@@ -75,6 +76,7 @@ def create_control_loops(new_id: NewId, first: tuple[ControlLoop, ...]) -> tuple
         OneOffCleanupLoop(),  # Runs early, so that later loops skip the services that it removes.
         UncoveredPortLoop(),  # Runs before the allocator, which then releases the ports.
         OperatorVolumeLoop(),  # This loop doesn't depend on the other loops.
+        OperatorRecordMigration(),  # This loop doesn't depend on the other loops.
         ExposedVolumeLoop(),  # This loop doesn't depend on the other loops.
         ReservedHostnamesLoop(),  # This loop doesn't depend on the other loops.
         SignInCleanupLoop(),  # This loop doesn't depend on the other loops.

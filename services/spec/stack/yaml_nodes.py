@@ -214,8 +214,6 @@ class YamlElement(Struct, frozen=True, kw_only=True):
         known = list_extension_keys()
         if key in known and self.path != key:
             self.add_error("has no effect here", hint=f"move it to {known[key]}")
-        elif key == "x-keep" and self.path != key:  # Ignoring it could change which node has a volume's data.
-            self.add_error("is no longer supported", hint="rename it to x-pin")
         elif key not in known and (suggestion := find_closest_name(key.lower(), known, OWN_SIMILARITY_MIN)):
             self.warn_ignored(f"it isn't a swarmbus extension; did you mean {suggestion}?")
 

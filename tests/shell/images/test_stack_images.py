@@ -142,8 +142,7 @@ def test_operator_can_exec_only_image_store_commands_and_only_in_stack_image_sto
     ],
 )
 def test_scoped_operator_cannot_use_image_outside_stacks(image: str) -> None:
-    listed = confined(labels={"swarmbus.versions": f"{OWN_APP} {image}"})
-    for write in (create(service(image)), create(listed), (images.RESOLVE, images.ResolveImage(image=image))):
+    for write in (create(service(image)), (images.RESOLVE, images.ResolveImage(image=image))):
         with pytest.raises(InvalidArgument, match=r"is not an image of your stacks|could be the ID"):
             denial(write, CLUSTER_STORE, user=CI)
 
@@ -166,14 +165,15 @@ def test_fake_driver_service_cannot_be_used_to_gain_access_to_image_of_another_s
 @pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
 def test_confined_process_cannot_use_image_just_because_container_in_its_stack_does(user: User) -> None:
     external = f"127.0.0.1:5000/web:1@{DIGEST}"
-    for process in (confined(external), confined(labels={"swarmbus.versions": f"{OWN_APP} {external}"})):
-        assert "is not an application in one of" in denial(create(process), service(external, "site_old"), user=user)
+    other = service(external, "site_old")
+    assert "is not an application in one of" in denial(create(confined(external)), other, user=user)
 
 
 @pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
 def test_operator_can_create_native_process_only_if_confined(user: User) -> None:
     network = Network(id="n1", spec=NetworkSpec(annotations=named("site_net"), driver=DriverConfig(name="overlay")))
-    app = confined(labels={"swarmbus.versions": OWN_APP})
+    assert "upgrade swarmctl" in denial(create(confined(labels={"swarmbus.versions": OWN_APP})), user=user)
+    app = confined()
     task = replace(app.spec.task, networks=(NetworkAttachmentConfig(target=network.id),))
     assert not denial(create(replace(app, spec=replace(app.spec, task=task))), network, user=user)
     for isolation in ("default", "process", "sandbox", "none"):

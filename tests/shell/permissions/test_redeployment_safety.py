@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from swarmbus import Client, Replicated, deploy_directory, deploy_stack
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.workflows.stack.versions import VERSIONS
 from swarmbus.features.volume_backups.records import KEY as BACKUP_KEY
 from swarmbus.kit.errors import Conflict, ErrorReason, FailedPrecondition, PermissionDenied
 from swarmbus.kit.model.networking.ingress import get_effective_ports
@@ -98,11 +97,11 @@ def test_app_json_does_not_copy_planted_secret(server: ControlServer, tmp_path: 
         with_client(lambda client: deploy_directory(client, tmp_path, name="shop", dry_run=True))
 
 
-def test_service_that_becomes_admin_only_keeps_no_digest_login_or_versions(server: ControlServer) -> None:
+def test_service_that_becomes_admin_only_keeps_no_digest_or_login(server: ControlServer) -> None:
     def add_login(spec: ServiceSpec) -> ServiceSpec:
         return replace(spec, task=replace(spec.task, container=replace(spec.task.container, registry_auth=PLANTED)))
 
-    deploy_services(web=process(labels={VERSIONS: PLANTED}, image=f"web:1@sha256:{PLANTED}"))
+    deploy_services(web=process(image=f"web:1@sha256:{PLANTED}"))
     with_client(lambda client: client.services.update("shop_web", add_login))
     assert "shop_web becomes admin-only" in deploy_services(web=process(**HOST_ACCESS))
     assert PLANTED not in repr(get_spec(server))

@@ -225,11 +225,6 @@ def test_chosen_port_applies_only_to_dynamic_ports(port: str, text: str, expecte
     assert with_chosen_port([spec], {PUBLISHED_PORT: text})[0].endpoint.ports[0].published_port == expected
 
 
-def test_later_deployments_list_placeholders() -> None:
-    (note,) = plan(AppNeeds(), environment={"STRIPE_KEY": "unset-12ab"}, has_worked=True).notes
-    assert note.endswith(": STRIPE_KEY")
-
-
 def test_reminder_ends_with_commands_in_order() -> None:
     lines = format_reminder("shop", plan(DJANGO).items, DeployCommands(), has_failed=True)
     assert lines[-2:] == ["    swarmctl env set shop API_TOKEN=VALUE", "    swarmctl deploy --setup"]

@@ -19,7 +19,6 @@ from swarmbus.features.releases.workflows.planning.plan import (
     plan_services,
 )
 from swarmbus.features.releases.workflows.stack.last_applied import compute_fingerprint, get_stored_fingerprint
-from swarmbus.features.releases.workflows.stack.versions import rolled_back_spec
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
@@ -121,7 +120,7 @@ def test_drift_report_shows_manual_rollback_as_one_image_change() -> None:
     for image in (one, two):
         spec = read()
         history.deploy(replace(spec, task=replace(with_image(image)(spec).task, driver="process")))
-    history.change_manually("ana", lambda spec: rolled_back_spec(spec, one))
+    history.change_manually("ana", with_image(one))
     wanted = read()
     step = history.plan(replace(wanted, task=replace(with_image(two)(wanted).task, driver="process")))
     lines = format_plan(

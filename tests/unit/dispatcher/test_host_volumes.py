@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.services import create_service
+from swarmbus.dispatcher.core.migrations.operator_records import FIRST_REPORT_S
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
 from swarmbus.dispatcher.core.permissions.operator_volumes import (
     EXPOSED_PREFIX,
-    FIRST_REPORT_S,
     OPERATOR_VOLUMES,
     list_isolated_volumes,
 )

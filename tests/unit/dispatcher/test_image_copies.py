@@ -263,26 +263,14 @@ def test_list_is_incomplete_after_forced_new_cluster() -> None:
     assert not reply.images.needed.is_complete
 
 
-def create_with_versions(swarm: Cluster, count: int) -> None:
-    spec, versions = a_service_spec(replicas=0), " ".join(f"{IMAGE[:-4]}{x + 1:04}" for x in range(count))
-    annotations = replace(spec.annotations, name="old", labels={"swarmbus.versions": versions})
-    swarm.create_service(replace(spec, annotations=annotations))
-
-
-@pytest.mark.parametrize("bytes_max", [1000, needed_images.LIST_BYTES_MAX])
-def test_long_version_label_leaves_list_complete(monkeypatch: pytest.MonkeyPatch, bytes_max: int) -> None:
-    monkeypatch.setattr(needed_images, "LIST_BYTES_MAX", bytes_max)
-    create_with_versions(swarm := Cluster(1), 40)
-    listed = swarm.copies.index.get_list()
-    assert listed.is_complete
-    assert 0 < len(listed.rollback) <= needed_images.VERSIONS_MAX
-
-
 def test_planning_does_not_rank_every_node_for_every_image(monkeypatch: pytest.MonkeyPatch) -> None:
-    create_with_versions(swarm := Cluster(20), 30)
+    swarm = Cluster(20)
+    for number in range(30):
+        task = TaskSpec(driver="docker", container=ContainerSpec(image=f"{IMAGE[:-4]}{number + 1:04}"))
+        swarm.create_service(replace(a_service_spec(name=f"web{number}", replicas=0), task=task))
     swarm.report_copies(**dict.fromkeys(swarm.state.nodes, ""))
     monkeypatch.setattr(image_copies, "hashlib", counted := Mock(wraps=image_copies.hashlib))
-    held = tuple(map(get_store_key, swarm.copies.index.get_list().rollback))
+    held = tuple(get_store_key(each) for each in swarm.copies.index.get_list().current if each != IMAGE)
     swarm.copies.instruct(N1, ImageReport(held=held), swarm.now)
     assert len(swarm.list_fetching()) == 1
     assert counted.sha256.call_count <= 2 * 20 + 30

@@ -50,10 +50,8 @@ def test_docker_stack_name_is_accepted(stack: str) -> None:
     assert swarm.service().spec.annotations.labels[STACK_LABEL] == stack
 
 
-def test_stored_stack_with_invalid_name_can_be_changed_and_extended() -> None:
+def test_stored_stack_with_invalid_name_can_be_changed() -> None:
     swarm = MemorySwarm(1)
     swarm.create_service(in_stack(INVALID))
     call(swarm, lambda client: client.services.scale("web", 2))
-    call(swarm, lambda client: client.services.create(in_stack(INVALID, "db")))
     assert len(swarm.running()) == 2
-    assert swarm.service("db").spec.annotations.labels[STACK_LABEL] == INVALID

@@ -37,8 +37,6 @@ from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND, StoreOperation
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
 
-VERSIONS_LABEL: Final = "swarmbus.versions"
-"""Lists the images that a service can be rolled back to."""
 STORE_PORTS: Final = frozenset({CLUSTER_IMAGES_PORT, CLUSTER_IMAGES_PORT + 1, STACK_IMAGES_PORT, STACK_PEERS_PORT})
 _DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
 _IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{1,64}|(.*[/@])?sha256:[0-9a-f]{1,63}|@.*")
@@ -83,11 +81,6 @@ def check_stack_upload(user: User, stack: str) -> None:
         raise PermissionDenied(f"{user.name} has access only to the images of {', '.join(user.stacks)}")
 
 
-def list_service_images(spec: ServiceSpec) -> tuple[str, ...]:
-    """Return a service's image and the images that it can be rolled back to."""
-    return tuple(filter(None, (spec.task.container.image, *spec.annotations.labels.get(VERSIONS_LABEL, "").split())))
-
-
 def collect_images(services: Iterable[Service], *, driver: str = "") -> frozenset[str]:
     """Return the images that the services already have, optionally only with one driver.
 
@@ -95,7 +88,7 @@ def collect_images(services: Iterable[Service], *, driver: str = "") -> frozense
     """
     specs = (spec for each in services for spec in (each.spec, each.previous_spec) if spec is not None)
     checked = (spec for spec in specs if spec.task.driver != "fake" and driver in {"", spec.task.driver})
-    return frozenset(*list_service_images(spec) for spec in checked)
+    return frozenset(spec.task.container.image for spec in checked)
 
 
 def find_foreign_images(user: User, images: Iterable[str], services: Collection[Service]) -> Iterator[Problem]:
@@ -130,26 +123,19 @@ def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Coll
     published -= {port.published_port for port in (() if old is None else old.endpoint.ports)}
     if reserved := sorted(published & STORE_PORTS):
         return f"port {reserved[0]} is reserved for the image stores"
-    if spec.task.driver == "docker":
+    image = spec.task.container.image
+    if spec.task.driver == "docker" and (denial := find_registry_denial(image, services)):
         # An admin may have chosen a local registry. A one-off task has the image of another service of its stack.
-        stack = get_spec_stack(spec)
-        denials = {
-            image: text for image in list_service_images(spec) if (text := find_registry_denial(image, services))
-        }
-        own = collect_images((x for x in services if get_stack_name(x) == stack), driver="docker") if denials else ()
-        return next((text for image, text in denials.items() if image not in own), "")
-    if not is_confined(spec.task):
+        siblings = (each for each in services if get_stack_name(each) == get_spec_stack(spec))
+        return "" if image in collect_images(siblings, driver="docker") else denial
+    if not image or not is_confined(spec.task) or find_image_stack(image):
         return ""
     # Trust only the images of process services. A container's image proves nothing, because an operator can set it to
     # any image.
-    known = collect_images(services, driver="process")
     hosts = {f"127.0.0.1:{port}" for port in _find_cluster_store_ports(services)}
-    # Check the rollback versions too. Otherwise, an operator could list an external image as a version, and an admin's
-    # rollback would run it.
-    for image in list_service_images(spec):
-        if not find_image_stack(image) and image not in known and parse_registry_host(image) not in hosts:
-            return f"{image} is not an application in one of the image stores"
-    return ""
+    if image in collect_images(services, driver="process") or parse_registry_host(image) in hosts:
+        return ""
+    return f"{image} is not an application in one of the image stores"
 
 
 def find_registry_denial(image: str, services: Collection[Service]) -> str:

@@ -22,17 +22,14 @@ from typing import Final
 
 from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
-from swarmbus.dispatcher.core.permissions.protection import Protection, list_operator_scopes, select_covering_scopes
+from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.extensions import OPERATOR_VOLUMES_KIND
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Extension, Resource, Service, SpecVersion
 from swarmbus.kit.model.security.host_access import task_host_access
-from swarmbus.kit.model.security.host_volumes import reports_host_volumes
 from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
-from swarmbus.kit.model.security.users import is_user_resource
-from swarmbus.kit.model.status.node_conditions import is_engine_down
 from swarmbus.kit.model.storage.local_volumes import list_volume_sources
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -43,11 +40,9 @@ OPERATOR_VOLUMES: Final = RecordKind(
     OPERATOR_VOLUMES_KIND, "volumes that operators chose, by service ID", tuple[str, ...]
 )
 UPGRADE: Final = "upgrade"
-"""The key of the record that shows that the services of earlier releases have their records."""
+"""The key of the record that marks the end of ``migrations/operator_records.py``."""
 EXPOSED_PREFIX: Final = "exposed."
 """The start of the keys that belong to ``exposed_volumes.py``."""
-FIRST_REPORT_S: Final = 60.0
-"""The time that a node gets to report its host volumes after it has connected."""
 
 
 def build_operator_record(view: StoreView, service: Service) -> tuple[Extension | Resource, ...]:
@@ -100,59 +95,22 @@ def _is_isolated(view: StoreView, service_id: ServiceId, name: str) -> bool:
 
 
 class OperatorVolumeLoop:
-    """Deletes the records of removed services, and writes the records that earlier releases didn't.
-
-    Those releases didn't store who changed a service, so every service that an operator could have changed gets a
-    record, once. That waits for all nodes' reports, which protect the services that already have a host volume.
-
-    The work queue has service IDs and ``UPGRADE``.
-    """
+    """Deletes the records of removed services. The work queue has service IDs."""
 
     name = "operator volumes"
-    tables = frozenset({Table.SERVICE, Table.RESOURCE})
-
-    def __init__(self) -> None:
-        self._had_operators = True
+    tables = frozenset({Table.SERVICE})
 
     def load(self, view: PlannerView) -> list[Key]:
-        self._had_operators = bool(list_operator_scopes(view))
         keys = filter(None, map(OPERATOR_VOLUMES.get_key, view.resources.values()))
-        return [UPGRADE, *(key for key in keys if not key.startswith(EXPOSED_PREFIX))]
+        return [key for key in keys if key != UPGRADE and not key.startswith(EXPOSED_PREFIX)]
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
-        if isinstance(event.old, Service) and event.new is None and OPERATOR_VOLUMES.find(view, event.old.id):
-            return (event.old.id,)
-        return (UPGRADE,) if event.new is not None and is_user_resource(event.new) else ()  # A role can change.
+        is_removed = isinstance(event.old, Service) and event.new is None
+        return (event.object.id,) if is_removed and OPERATOR_VOLUMES.find(view, event.object.id) else ()
 
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
-        removed = (str(key) for key in keys if key != UPGRADE and ServiceId(str(key)) not in view.services)
+        removed = (str(key) for key in keys if ServiceId(str(key)) not in view.services)
         steps = [
             AtomicWriteStep(key=key, removes=(old,)) for key in removed if (old := OPERATOR_VOLUMES.find(view, key))
         ]
-        if UPGRADE not in keys or OPERATOR_VOLUMES.find(view, UPGRADE) or not (scopes := list_operator_scopes(view)):
-            return ReconcilePlan(steps=steps)
-        # If the first operator was created under this leader, all of their changes have been recorded.
-        if self._had_operators or not all(map(reports_host_volumes, view.nodes.values())):
-            missing = _plan_missing_records(view, scopes) if _have_nodes_reported(view, now) else None
-            if missing is None or missing:
-                return ReconcilePlan(steps=[*steps, *(missing or ())], wakes={UPGRADE: now + FIRST_REPORT_S})
-        done = AtomicWriteStep(key=UPGRADE, puts=OPERATOR_VOLUMES.build(view, UPGRADE, ()))
-        return ReconcilePlan(steps=[*steps, done])
-
-
-def _plan_missing_records(view: StoreView, scopes: Sequence[tuple[str, ...]]) -> list[AtomicWriteStep]:
-    """Return the records for the services that an operator with one of these scopes can change."""
-    protection = Protection(view)
-    return [
-        AtomicWriteStep(key=UPGRADE, puts=puts)
-        for service in view.services.values()
-        if select_covering_scopes(scopes, service)
-        if not protection.find_privilege(service) and (puts := build_operator_record(view, service))
-    ]
-
-
-def _have_nodes_reported(view: StoreView, now: float) -> bool:
-    return all(
-        reports_host_volumes(node) and not is_engine_down(node) and now >= node.status.since + FIRST_REPORT_S
-        for node in view.nodes.values()
-    )
+        return ReconcilePlan(steps=steps)

@@ -28,6 +28,7 @@ from swarmbus.kit.model.networking.route_costs import DISCOVERY_LABEL
 from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.port_protections import DROP_LABEL
+from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.scaling_specs import METRIC_LABEL
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
@@ -47,7 +48,6 @@ from swarmbus.kit.model.workloads.app_variables import (
     UNCHANGED_RECORD_LABEL,
     VARIABLES_LABEL,
 )
-from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
 from swarmbus.kit.model.workloads.leases import LEASE_LABEL, LEASE_SCOPE_LABEL, ROUTE_TO_LABEL
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
@@ -57,7 +57,6 @@ from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 from swarmbus.kit.model.workloads.written_files import MOVE_LABEL
 
-_VERSION_LABELS: Final = ("swarmbus.versions", "swarmbus.platforms")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}:[0-9a-f]{32}")
 
 
@@ -151,10 +150,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     INGRESS_PREFIX: ON_SERVICES,
     DEPLOYED_LABEL: ON_SERVICES,
     "swarmbus.program": ON_SERVICES,
-    # These two labels list the images that a rollback runs, so an operator can set them only on a confined process, for
-    # which those images are checked.
-    "swarmbus.versions": REMOVABLE,
-    "swarmbus.platforms": REMOVABLE,
+    **dict.fromkeys(VERSION_LABELS, REMOVABLE),
     # The web process converts these labels to spec fields, which have their own checks. A stored one has no effect.
     "swarmbus.autoscale.": REMOVABLE,
     METRIC_LABEL: REMOVABLE,
@@ -205,6 +201,8 @@ def get_label_denial_reason(target: LabeledObjectType, new: Annotations, old: Ma
         if label not in new.labels:
             if not rule.removable:
                 return f"cannot remove the reserved {target} label {label} (keep {label}={old[label]})"
+        elif label in VERSION_LABELS:
+            return f"only swarmctl 0.5.0 sets the label {label}: upgrade swarmctl"
         elif target not in rule.set_on:
             return f"cannot set the reserved {target} label {label}"
         elif not rule.is_valid(target, new):
@@ -216,14 +214,8 @@ def service_label_denial(new: ServiceSpec, old: ServiceSpec | None) -> str:
     """Like ``get_label_denial_reason``, for the labels of a service, its containers, and its mounts."""
     container = new.task.container
     old_mounts = {} if old is None else {mount.target: mount.labels for mount in old.task.container.mounts}
-    annotations = new.annotations
-    # Let an operator set the version labels on a confined process, because ``images.py`` checks the images that
-    # they list.
-    if is_confined(new.task):
-        labels = {name: value for name, value in annotations.labels.items() if name not in _VERSION_LABELS}
-        annotations = Annotations(name=annotations.name, labels=labels)
     changes = (
-        (LabeledObjectType.SERVICE, annotations, {} if old is None else old.annotations.labels),
+        (LabeledObjectType.SERVICE, new.annotations, {} if old is None else old.annotations.labels),
         (
             LabeledObjectType.CONTAINER,
             Annotations(labels=container.labels),

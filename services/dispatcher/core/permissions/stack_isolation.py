@@ -15,7 +15,7 @@ from functools import cached_property
 
 from swarmbus.dispatcher.core.base.rules_part import get_stack_history
 from swarmbus.dispatcher.core.permissions.dns_names import NeighborNames, find_dns_name_conflicts
-from swarmbus.dispatcher.core.permissions.images import collect_images, find_foreign_images, list_service_images
+from swarmbus.dispatcher.core.permissions.images import collect_images, find_foreign_images
 from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem
 from swarmbus.kit.model.networking.route_costs import PROXY_LABELS
@@ -78,7 +78,7 @@ class StackIsolation(StackOwnership):
             for _, reason, hint in self._other_routes.find_conflicts(claims.ports, granted.ports, allow_broader=False):
                 yield Problem(path="endpoint.ports", reason=f"a service outside your stacks {reason}", hint=hint)
         if spec.task.driver != "fake":  # The fake driver doesn't pull or run its image.
-            images = sorted(set(list_service_images(spec)) - self._own_images)
+            images = {spec.task.container.image} - self._own_images
             for problem in find_foreign_images(self.user, images, self.inventory.services):
                 if problem.value not in self._list_admin_images(stack):
                     yield problem

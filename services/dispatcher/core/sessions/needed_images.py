@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
-from swarmbus.dispatcher.core.permissions.images import list_service_images
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.needed_images import NeededImageList
 from swarmbus.kit.model.ids import ResourceId, ServiceId
@@ -21,14 +20,11 @@ NAME_LENGTH_MAX: Final = 512
 """No registry has an image with a longer name."""
 LIST_BYTES_MAX: Final = 3 << 20
 """Keeps the list within one heartbeat reply."""
-VERSIONS_MAX: Final = 32
-"""Limits the entries from a service's label, which any operator can fill."""
 
 
 class _ServiceImages(NamedTuple):
     current: tuple[str, ...]
     previous: tuple[str, ...]
-    older: tuple[str, ...]
     stack: str
 
 
@@ -90,7 +86,6 @@ class NeededImageIndex:
         previous = {*each.previous for each in services} - failed
         previous.update(self._find_previous_versions(records))
         older = [image for each in records for _, image in each.images]
-        older += sorted(*each.older for each in services)
         ordered = dict.fromkeys((*sorted(current), *sorted(previous), *older))
         size, listed, is_complete = 0, [], True
         for image in (each for each in ordered if 0 < len(each) <= NAME_LENGTH_MAX and each.isascii()):
@@ -123,8 +118,7 @@ class NeededImageIndex:
 
 def _find_service_images(view: StoreView, service: Service) -> _ServiceImages:
     image = service.spec.task.container.image
-    versions = [each for each in list_service_images(service.spec) if each != image][:VERSIONS_MAX]
-    current, previous = {image}, set(versions[:1])
+    current, previous = {image}, set[str]()
     if service.previous_spec is not None:
         (previous if get_canary_status(service) is None else current).add(service.previous_spec.task.container.image)
     by_version = {number: each.task.container.image for number, each in view.get_spec_versions(service.id).items()}
@@ -132,4 +126,4 @@ def _find_service_images(view: StoreView, service: Service) -> _ServiceImages:
         unfinished = (each for each in view.tasks_of_service(service.id).values() if not each.status.state.terminal)
         current.update(by_version.get(each.spec_version, image) for each in unfinished)
     stack = "" if is_build_task(service.spec.task) else get_stack_name(service)
-    return _ServiceImages(tuple(sorted(current)), tuple(sorted(previous)), tuple(versions[1:]), stack)
+    return _ServiceImages(tuple(sorted(current)), tuple(sorted(previous)), stack)

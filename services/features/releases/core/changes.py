@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from swarmbus.features.releases.records import PlanAction, Release, ReleaseChange, ReleasePlan
 from swarmbus.kit.model.attachment_keys import is_variable_key
+from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
@@ -78,7 +79,7 @@ def _list_changed_fields(old: Struct, new: Struct, *, is_new_image: bool) -> Ite
 
 
 def _without_bookkeeping(labels: Mapping[str, str]) -> dict[str, str]:
-    prefixes = ("swarmbus.deployed", "swarmbus.env", "swarmbus.platforms", "swarmbus.versions", "com.docker.stack.")
+    prefixes = ("swarmbus.deployed", "swarmbus.env", *VERSION_LABELS, "com.docker.stack.")
     return {key: value for key, value in labels.items() if not key.startswith((*prefixes, DECLARED_SIZE_LABEL))}
 
 

@@ -67,8 +67,6 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     notes = databases.notes if items or not state.has_worked else []
     if items and (optional := [each.name for each in variables if each not in wanted]):
         notes.append(f"optional variables: {format_names(optional, _NAMES_MAX)}")
-    if unreal := [name for name, value in state.environment.items() if value.startswith("unset-")]:  # From 0.4.0.
-        notes.append(f"warning: placeholders to replace with `swarmctl env set`: {format_names(unreal, _NAMES_MAX)}")
     generated = [each.name for each in manifest.variables if each.is_generated and each.name in state.defaults]
     if generated and has_old_data and not state.has_processes:
         notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")

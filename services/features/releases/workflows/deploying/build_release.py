@@ -13,9 +13,9 @@ from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.planning.apply import with_failed_jobs
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, plan_services
 from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
-from swarmbus.features.releases.workflows.stack.versions import without_version_labels
 from swarmbus.kit.errors import AlreadyExists
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.previous_release.version_labels import without_version_labels
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.workloads.app_variables import RELEASE, is_app_process

@@ -23,7 +23,7 @@ from swarmbus.features.releases.workflows.stack.last_applied import (
     get_stored_fingerprint,
     with_fingerprint,
 )
-from swarmbus.features.releases.workflows.stack.versions import PROGRAM, build_version_labels, format_short_image
+from swarmbus.features.releases.workflows.stack.versions import format_short_image
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.ids import ServiceId
@@ -48,6 +48,7 @@ from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from swarmbus.kit.model.workloads.scaling_text import describe_canary_plan
@@ -292,7 +293,8 @@ def _merge_with_current(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
         health_check=_merge_health_check(before.health_check, container.health_check),
     )
     labels = _with_docker_labels(wanted.annotations.labels, old.annotations.labels, container.image)
-    labels = {**build_version_labels(old, container.image), **labels}
+    if PROGRAM in old.annotations.labels:
+        labels = {PROGRAM: old.annotations.labels[PROGRAM], **labels}
     spec = replace(
         wanted,
         annotations=replace(wanted.annotations, labels=labels),

@@ -29,17 +29,11 @@ from swarmbus.features.releases.workflows.planning.recovered_settings import kee
 from swarmbus.features.releases.workflows.rollback.rollback_data import RollbackGuard
 from swarmbus.features.releases.workflows.rollback.rollback_settings import roll_back_settings
 from swarmbus.features.releases.workflows.rollback.rollback_target import RollbackTarget, TargetSearch
-from swarmbus.features.releases.workflows.stack.versions import (
-    VERSIONS,
-    find_rollback_image,
-    parse_image_version,
-    rolled_back_spec,
-    without_version_labels,
-)
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.port_protections import describe_kept_protections, keep_protections
+from swarmbus.kit.model.previous_release.version_labels import without_version_labels
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.security.registry_logins import find_repository_login, is_same_registry, with_login
@@ -49,7 +43,6 @@ from swarmbus.kit.model.syntax.image_names import is_immutable_reference
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import get_app_variables, is_app_process, without_app_variables
 from swarmbus.kit.model.workloads.chosen_port import find_site, with_chosen_port
-from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
@@ -90,21 +83,19 @@ async def roll_back_stack(
         return undone
     found = await (search.find_named(to) if to else search.find_previous())
     if found is None:
-        release = records.ReleasePlan(stack=stack, source="rollback")
-        steps = _plan_image_rollback(context, stack, existing, history, to)
-    else:
-        number, target = found.number, found.plan
-        release = records.ReleasePlan(
-            stack=stack, source=f"rollback to {number}", file=target.file, restores=number, check_path=target.check_path
+        missing = NotFound(f"{stack} has no {f'release or version {to}' if to else 'previous version'}")
+        missing.add_note(
+            f"`swarmctl stack history {stack}` lists its releases; `swarmctl service rollback` undoes the last update of one service"
         )
-        release = replace(release, is_path_chosen=target.is_path_chosen)
-        steps = await _plan_restore(deployment, found, existing)
-        active = [each.number for each in history if each.state.is_active]
-        if active and not to and all(each.verb is records.PlanAction.LEAVE for each in steps):
-            hint = f"to cancel that release, run {suggest_rollback(stack, is_app=is_app, to=number)}"
-            return _skip(deployment, stack, f"release {active[-1]} is still in progress", hint)
-        for line in _describe_restore(found, steps, is_app=is_app):
-            context.output.print_to_stderr(line)
+        raise missing
+    number, target = found.number, found.plan
+    steps = await _plan_restore(deployment, found, existing)
+    active = [each.number for each in history if each.state.is_active]
+    if active and not to and all(each.verb is records.PlanAction.LEAVE for each in steps):
+        hint = f"to cancel that release, run {suggest_rollback(stack, is_app=is_app, to=number)}"
+        return _skip(deployment, stack, f"release {active[-1]} is still in progress", hint)
+    for line in _describe_restore(found, steps, is_app=is_app):
+        context.output.print_to_stderr(line)
     plan = await admit_plan(
         context.client,
         DeploymentPlan(stack=stack, steps=steps),
@@ -113,14 +104,23 @@ async def roll_back_stack(
         is_confirmed=deployment.options.drops_settings,
     )
     await _report_side_effects(context, plan, search, is_dry_run=is_dry_run)
-    built = tuple(step.name for step in steps if step.spec is not None and is_app_process(step.spec))
-    release = replace(release, steps=to_release_steps(plan.steps))
+    release = records.ReleasePlan(
+        stack=stack,
+        source=f"rollback to {number}",
+        file=target.file,
+        restores=number,
+        check_path=target.check_path,
+        is_path_chosen=target.is_path_chosen,
+        steps=to_release_steps(plan.steps),
+        built=tuple(step.name for step in steps if step.spec is not None and is_app_process(step.spec)),
+        is_app=is_app,
+        is_rollback=True,
+    )
     if is_dry_run:
         await protect_task_data(context, release, deployment.options, is_dry_run=True)
-    if not is_dry_run:
-        await deployment.release(replace(release, built=built, is_app=is_app, is_rollback=True))
-    elif found is not None:
-        await _warn_about_author(context, stack, found.number)
+        await _warn_about_author(context, stack, number)
+    else:
+        await deployment.release(release)
     return plan
 
 
@@ -328,37 +328,3 @@ def _keep_current_settings(
     if not is_app_process(spec) and may_have_converted_data(spec, current):
         note(f"warning: {name} returns to an earlier image, but its data is not restored")
     return spec
-
-
-def _plan_image_rollback(
-    context: Context, name: str, existing: Sequence[Service], history: Sequence[records.Release], version: str
-) -> tuple[ServiceStep, ...]:
-    """Plan the rollback of native processes to an image that no release has.
-
-    A deployment isn't recorded in safe mode, or if its plan is too large.
-    """
-    services = [
-        each for each in existing if each.spec.annotations.labels.get(VERSIONS) and not is_unscheduled_job(each.spec)
-    ]
-    recorded = {image for each in history for image in each.images.values()}
-    missing = NotFound(f"{name} has no {f'release or version {version}' if version else 'previous version'}")
-    missing.add_note(
-        f"`swarmctl stack history {name}` lists its releases; `swarmctl service rollback` undoes the last update of one service"
-    )
-    if not services or (history and version.isdecimal() and len(version) < 4):
-        raise missing
-    wanted = {service.id: find_rollback_image(service.spec, version) for service in services}
-    if not recorded.isdisjoint(wanted.values()):  # The history has that version, and it can't be restored.
-        raise missing
-    for now, then in sorted({(each.spec.task.container.image, wanted[each.id]) for each in services}):
-        change = f"rolling back from {parse_image_version(now)} to {parse_image_version(then)}. Secrets and databases are unchanged"
-        context.output.print_to_stderr(
-            f"{name}: {f'{parse_image_version(now)} is already running' if now == then else change}"
-        )
-    steps = []
-    for each in services:
-        is_moved = each.spec.task.container.image != wanted[each.id]
-        spec = rolled_back_spec(each.spec, wanted[each.id]) if is_moved else each.spec
-        verb = records.PlanAction.UPDATE if is_moved else records.PlanAction.LEAVE
-        steps.append(ServiceStep(verb=verb, name=each.name, service_id=each.id, old=each.spec, spec=spec))
-    return tuple(steps)

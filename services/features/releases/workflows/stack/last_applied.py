@@ -13,14 +13,14 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.features.releases.workflows.stack.versions import PLATFORMS, PROGRAM, VERSIONS
 from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
+from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.workloads.app_domains import without_domains
-from swarmbus.kit.model.workloads.app_variables import without_app_variables
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, without_app_variables
 from swarmbus.kit.model.workloads.service_size import (
     DECLARED_SIZE,
     is_same_size,
@@ -30,7 +30,7 @@ from swarmbus.kit.model.workloads.service_size import (
 )
 from swarmbus.kit.model.workloads.written_files import MOVE_LABEL
 
-_INTERNAL_LABELS: Final = frozenset({DEPLOYED_LABEL, PLATFORMS, PROGRAM, VERSIONS})
+_INTERNAL_LABELS: Final = frozenset({DEPLOYED_LABEL, PROGRAM, *VERSION_LABELS})
 """Labels that deployments set for their own bookkeeping."""
 _FINGERPRINT_LENGTH: Final = 16
 

@@ -1,0 +1,1 @@
+"""The migrations that wait for reports from nodes, and so can't be steps of ``swarmbus.migrations``."""
