@@ -43,7 +43,6 @@ NOT_MESSAGES = {"raft/member/member.py", "supervisor/settings_subprocess.py"}
 EXCEPTIONS = {
     "kit/model/previous_release/status_parsing.py": "reads a status without a typed reason",
     "kit/model/previous_release/database_servers.py": "reads the error of a server that runs its old code",
-    "agent/shell/driver_calls.py": "reads the error of a driver that follows the example of 0.5.0",
     "operations/upgrade/hosts.py": "reads the failure of a script on a host, which is only a sentence",
     "kit/model/status/status_text.py": "classifies text for display, and finds a canary that is paused without evidence",
     "kit/model/status/finding_text.py": "shortens findings for display",
@@ -52,7 +51,6 @@ EXCEPTIONS = {
     "features/releases/static/rollback.js": "selects lines and flags from a command's output",
     "kit/model/status/short_references.py": "shortens IDs in any printed line, except in commands",
     "web/dashboard/views.js": "drops the verb of a node's issue",
-    "kit/model/objects.py": "has a public property, and the parsers import this module",
 }
 
 

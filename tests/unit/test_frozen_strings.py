@@ -19,10 +19,12 @@ from swarmbus.dispatcher.core.brokers.exec import describe_exec_action
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.messages.redaction import redact_exec_command
-from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, TaskStatus
+from swarmbus.kit.model.objects import TaskStatus
 from swarmbus.kit.model.previous_release.status_parsing import parse_task_error
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import describe_reason
+from swarmbus.kit.model.status.status_reasons import get_wait_message, lacked_disk_space
+from swarmbus.kit.model.status.status_text import NO_DISK_SPACE_MESSAGE
 from swarmbus.web.core import errors as docker_errors
 
 SOURCE = Path(swarmbus.__file__).parent
@@ -34,7 +36,7 @@ FROZEN = {
     "^exec: runs $": ["kit/messages/redaction.py"],
     "^ in stacks$": ["kit/model/security/users.py"],
     "^(withheld)$": ["kit/model/security/secret_fingerprints.py"],
-    "^rejected: no room$": ["kit/model/objects.py"],
+    "^rejected: no room$": ["kit/model/status/status_text.py"],
     "^pending task scheduling$": ["dispatcher/core/tasks/lifecycle.py"],
     "no room for {} MB more": ["addons/images/store.py"],
     "no room for [0-9]+ MB more": ["agent/drivers/docker/owned_images.py"],
@@ -91,8 +93,8 @@ def test_exec_command_is_hidden_from_viewers() -> None:
 
 
 def test_task_status_messages_are_recognized() -> None:
-    assert TaskStatus(state=TaskState.NEW, message="waiting for db").waiting == "waiting for db"
-    assert TaskStatus(state=TaskState.REJECTED, message=NO_DISK_SPACE_MESSAGE).lacked_room
+    assert get_wait_message(TaskStatus(state=TaskState.NEW, message="waiting for db")) == "waiting for db"
+    assert lacked_disk_space(TaskStatus(state=TaskState.REJECTED, message=NO_DISK_SPACE_MESSAGE))
 
 
 def test_exit_code_is_parsed_from_task_error() -> None:

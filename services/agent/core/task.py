@@ -25,10 +25,11 @@ from msgspec import Struct
 from swarmbus.agent.core.driver_results import NOT_OBSERVED, Exit, Handle, Observed
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.ids import TaskId
-from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, TaskStatus
+from swarmbus.kit.model.objects import TaskStatus
 from swarmbus.kit.model.previous_release.status_compatibility import omit_unsupported_reason
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import NO_DISK_SPACE_MESSAGE
 
 RETRY_FIRST_S = 1.0
 RETRY_MAX_S = 30.0

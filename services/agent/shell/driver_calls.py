@@ -20,8 +20,8 @@ from swarmbus.agent.drivers import api
 from swarmbus.agent.shell.health import HealthCheckRunner
 from swarmbus.agent.taskd.wire import FULL_ERRORS
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.previous_release.status_parsing import parse_task_error
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
-from swarmbus.kit.model.status.status_text import BEFORE_HEALTHY
 
 DISK_RETRY_S = 1.0
 
@@ -81,7 +81,7 @@ async def _wait_until_ready(
     except api.Failed as error:
         # A migration often has its application's health check, which never passes. As in Docker, it completes anyway.
         # A driver that follows the example of 0.5.0 raises Failed with the text of ExitedBeforeHealthy.
-        if error.end is not None and error.end.ok and error.message.startswith(BEFORE_HEALTHY):
+        if error.end is not None and error.end.ok and parse_task_error(error.message).before_healthy:
             return Exited(error.end)
         raise
     return BecameReady(await controller.inspect())

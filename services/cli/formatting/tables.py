@@ -15,6 +15,7 @@ from swarmbus.kit.model.objects import Cluster, Node, Service, Task
 from swarmbus.kit.model.states import Availability, PublishMode, Reachability, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
 from swarmbus.kit.model.status.short_references import SHORT_ID
+from swarmbus.kit.model.status.status_reasons import get_wait_message
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.image_names import format_image, split_image
 from swarmbus.kit.model.syntax.time_format import format_time_ago
@@ -184,7 +185,7 @@ def build_task_rows(
                 task.desired_state.name.capitalize(),
                 _format_task_state_cell(task, node_states, now),
                 TableCell(
-                    task.status.error or task.status.waiting or format_status_message(task.reason),
+                    task.status.error or get_wait_message(task.status) or format_status_message(task.reason),
                     TextStyle.BAD if task.status.error else TextStyle.WAITING,
                 ),
                 _format_task_ports(task),

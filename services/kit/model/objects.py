@@ -4,8 +4,6 @@ Each field has one writer. The dispatcher writes ``Task.desired_state``. ``Task.
 to the state ASSIGNED, and by the agent from the state ACCEPTED on. Only the store sets ``meta``.
 """
 
-from typing import Final
-
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import (
@@ -51,7 +49,7 @@ from swarmbus.kit.model.states import (
     TaskState,
     UpdateState,
 )
-from swarmbus.kit.model.status.reasons import Reason, ReasonCode, UpdateReason
+from swarmbus.kit.model.status.reasons import Reason, UpdateReason
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.storage.volumes import Publication, VolumeDriverNode, VolumeInfo, VolumeSpec, VolumeUse
 from swarmbus.kit.model.value import Value
@@ -269,9 +267,6 @@ class PortStatus(Value, frozen=True, kw_only=True):
     """The address that the task listens on. Empty means the node's address."""
 
 
-NO_DISK_SPACE_MESSAGE: Final = "rejected: no room"
-
-
 class TaskStatus(Value, frozen=True, kw_only=True):
     state: TaskState = TaskState.NEW
     timestamp: float = 0.0
@@ -291,22 +286,6 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """For a backup task, all backups that are in the repository after it ran, oldest first."""
     reason: Reason | None = None
     """The typed form of the text, if it was stored. Read it with ``status_reasons.get_task_reason``."""
-
-    @property
-    def waiting(self) -> str:
-        """The recorded reason why the task isn't assigned to a node yet, if any."""
-        held_back = self.state is TaskState.NEW and self.message.startswith("waiting for ")
-        return self.message if held_back or self.state is TaskState.PENDING else ""
-
-    @property
-    def lacked_room(self) -> bool:
-        """Whether the task was rejected because its node had no disk space for its files.
-
-        Another node might have space.
-        """
-        if self.reason is not None:
-            return self.reason.code is ReasonCode.NO_DISK_SPACE
-        return self.state is TaskState.REJECTED and self.message == NO_DISK_SPACE_MESSAGE
 
 
 class Task(Value, frozen=True, kw_only=True):

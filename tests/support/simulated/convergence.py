@@ -19,7 +19,6 @@ from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRe
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import ClusterId, NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import (
-    NO_DISK_SPACE_MESSAGE,
     Cluster,
     EngineDescription,
     Network,
@@ -44,6 +43,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.status.status_text import NO_DISK_SPACE_MESSAGE
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create

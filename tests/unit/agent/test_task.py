@@ -38,7 +38,7 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import PortStatus, TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
-from swarmbus.kit.model.status.status_reasons import get_status_reason
+from swarmbus.kit.model.status.status_reasons import get_status_reason, lacked_disk_space
 from tests.support.oracles.core_invariants import check_task_machine
 
 SEEN = Observed(container_id="c1", pid=7, ports=(PortStatus(target_port=80, port=20001),))
@@ -240,7 +240,7 @@ def test_task_reports_lack_of_disk_space() -> None:
     rejection = error_to_event(NoSpace("the disk is full"), DriverOperation.PREPARE)
     assert isinstance(rejection, OperationFailed)
     runner.step(rejection)
-    assert runner.machine.status.lacked_room
+    assert lacked_disk_space(runner.machine.status)
     assert runner.machine.status.error == "the disk is full"
 
 

@@ -29,6 +29,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
 )
 from swarmbus.kit.model.states import Availability, FailureAction, MountType, NodeState, PublishMode, TaskState
+from swarmbus.kit.model.status.status_reasons import lacked_disk_space
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 
@@ -333,7 +334,7 @@ def test_node_without_disk_space_is_avoided_after_first_attempt() -> None:
     swarm.create_service(replicas=1, restart=RestartPolicy(delay_s=0))
     swarm.advance_time(1)
     assert tasks_per_node(swarm) == {"n2": 1}
-    assert [task.node_id for task in swarm.tasks() if task.status.lacked_room] == ["n1"]
+    assert [task.node_id for task in swarm.tasks() if lacked_disk_space(task.status)] == ["n1"]
 
 
 def test_pending_tasks_are_scheduled_when_node_joins() -> None:

@@ -8,9 +8,11 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, Task, TaskStatus
+from swarmbus.kit.model.objects import Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_reasons import lacked_disk_space
+from swarmbus.kit.model.status.status_text import NO_DISK_SPACE_MESSAGE
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.simulated.convergence import MemorySwarm
 
@@ -123,4 +125,4 @@ def test_task_that_is_rejected_after_its_shutdown_request_did_not_lack_room() ->
     swarm.report_task_statuses(node, [StatusUpdate(task_id=task.id, status=status)])
     swarm.settle(agents=False)
     stored = swarm.state.tasks[task.id].status
-    assert (stored.state, stored.lacked_room) == (TaskState.SHUTDOWN, False)
+    assert (stored.state, lacked_disk_space(stored)) == (TaskState.SHUTDOWN, False)

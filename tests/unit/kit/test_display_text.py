@@ -6,9 +6,8 @@ import pytest
 
 from swarmbus.cli.subcommands.why import format_issues
 from swarmbus.kit.messages.issues import Issue
-from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE
 from swarmbus.kit.model.status.node_status_messages import TWO_MACHINES
-from swarmbus.kit.model.status.status_text import format_status_message
+from swarmbus.kit.model.status.status_text import NO_DISK_SPACE_MESSAGE, format_status_message
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,7 @@ from swarmbus.kit.model.status.status_reasons import (
     get_status_reason,
     get_task_reason,
     get_update_reason,
+    lacked_disk_space,
 )
 from swarmbus.kit.model.status.status_text import format_reason, with_update_reason
 
@@ -75,6 +76,7 @@ def read_reason(field: str, text: str) -> Reason:
         ),
         ("message", "pulling a: 1 of 2 layers", Reason(code=ReasonCode.NOTE, detail="pulling a: 1 of 2 layers")),
         ("shutdown", "made room for service db", Reason(code=ReasonCode.PREEMPTED, subject="db")),
+        ("shutdown", "volume v is being backed up", Reason(code=ReasonCode.STOPPED_FOR_BACKUP, subject="v")),
         ("shutdown", "idle", Reason(code=ReasonCode.IDLE)),
         ("node", "restarting, expected by 2001-09-09T01:46:40Z", Reason(code=ReasonCode.RESTARTING, expected_by=1e9)),
         ("node", "restarting, expected by noon", Reason(code=ReasonCode.NOTE, detail="restarting, expected by noon")),
@@ -175,7 +177,7 @@ def test_only_codes_of_previous_release_are_stored() -> None:
 def test_stored_reason_takes_precedence_over_text() -> None:
     reason = Reason(code=ReasonCode.NO_DISK_SPACE)
     assert get_status_reason(TaskStatus(error="never healthy", reason=reason)) == reason
-    assert TaskStatus(reason=reason).lacked_room
+    assert lacked_disk_space(TaskStatus(reason=reason))
     assert get_node_reason(NodeStatus(message="other", reason=reason)) == reason
     assert get_update_reason(UpdateStatus(message="other", reason=TASK_FAILED)) == TASK_FAILED
 

@@ -12,7 +12,8 @@ from swarmbus.kit.model.liveness import is_node_ready, is_node_up
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import Availability
-from swarmbus.kit.model.status.backup_messages import was_stopped_for_backup
+from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import get_shutdown_reason
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.view import get_task_node, get_task_spec
 
@@ -67,4 +68,6 @@ def is_backup_on_paused_node(view: PlannerView, task: Task) -> bool:
     if template is not None and template.task.copies is not None:
         return template.task.copies.is_backup
     last = find_predecessor(view.get_slot_tasks(task.service_id, get_slot_key(task)), task)
-    return last is not None and last.node_id == node.id and was_stopped_for_backup(last)
+    if last is None or last.node_id != node.id:
+        return False
+    return get_shutdown_reason(last).code is ReasonCode.STOPPED_FOR_BACKUP

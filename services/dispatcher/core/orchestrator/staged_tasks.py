@@ -34,7 +34,7 @@ from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
-from swarmbus.kit.model.status.status_reasons import get_status_reason
+from swarmbus.kit.model.status.status_reasons import get_status_reason, get_wait_message
 from swarmbus.kit.model.workloads.writers import map_written_data
 from swarmbus.kit.state.view import get_task_spec
 
@@ -118,7 +118,7 @@ class _HeldTasks:
 
     def waits_for_old(self, task: Task, old: Sequence[Task]) -> bool:
         """Return whether the old tasks have a network's last addresses, or data that another service must get first."""
-        if task.status.state is not TaskState.NEW or not task.status.waiting:
+        if task.status.state is not TaskState.NEW or not get_wait_message(task.status):
             return False
         if get_status_reason(task.status).code is ReasonCode.WAITING_FOR_ADDRESS:
             return any(each.networks for each in old) and not self._has_unmet_dependencies

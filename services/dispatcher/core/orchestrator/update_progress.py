@@ -38,6 +38,7 @@ from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import UpdateConfig, is_global
 from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
+from swarmbus.kit.model.status.status_reasons import lacked_disk_space
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,
@@ -359,7 +360,7 @@ class Progress:
         full: set[NodeId | None] = set()
         counted = []
         for task in update_tasks:
-            is_first = task.status.lacked_room and task.node_id not in full
+            is_first = lacked_disk_space(task.status) and task.node_id not in full
             if is_first and (task is not update_tasks[-1] or may_restart(self._view, task, tasks, now)):
                 full.add(task.node_id)
             else:

@@ -38,7 +38,7 @@ from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Cluster, Node, SpecVersion, Task, Volume
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
-from swarmbus.kit.model.status.status_reasons import get_shutdown_reason
+from swarmbus.kit.model.status.status_reasons import get_shutdown_reason, lacked_disk_space
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 
@@ -203,9 +203,9 @@ class Scheduler:
             if row is not None:
                 # Mark the node as failing immediately if it is out of disk space, because the next task would fail
                 # there too.
-                times = FAILURES_MAX if task.status.lacked_room else 1
+                times = FAILURES_MAX if lacked_disk_space(task.status) else 1
                 self.state.fleet.failures.add(group_key(task), row, task.status.applied_at, times)
-            if task.node_id is not None and (task.status.lacked_room or lacked_directory(task)):
+            if task.node_id is not None and (lacked_disk_space(task.status) or lacked_directory(task)):
                 self.state.tried_nodes.setdefault(group_key(task), {}).setdefault(task.slot, set()).add(task.node_id)
         self._index_task(view, task)
         if task.status.state.terminal:  # A staged task on the same node now counts instead of this one.

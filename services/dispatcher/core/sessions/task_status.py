@@ -28,6 +28,7 @@ from swarmbus.kit.model.objects import Task, TaskStatus
 from swarmbus.kit.model.previous_release.status_compatibility import omit_unsupported_reason
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.status_reasons import lacked_disk_space
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
@@ -110,7 +111,9 @@ class TaskStatusLoop:
     def _merge_status(self, task: Task, status: TaskStatus, now: float) -> TaskStatus:
         old = task.status
         if task.desired_state > TaskState.COMPLETE and status.state in {TaskState.FAILED, TaskState.REJECTED}:
-            status = replace(status, state=TaskState.SHUTDOWN, reason=None if status.lacked_room else status.reason)
+            status = replace(
+                status, state=TaskState.SHUTDOWN, reason=None if lacked_disk_space(status) else status.reason
+            )
         same = status.state is old.state
         left_running = old.state is TaskState.RUNNING and not same
         return replace(

@@ -28,7 +28,8 @@ from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, TaskState
-from swarmbus.kit.model.status.backup_messages import format_backup_reason
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -80,7 +81,7 @@ class VolumeBackupLoop:
         self, view: PlannerView, copier: Task, volume: VolumeKey, now: float
     ) -> Iterator[AtomicWriteStep]:
         assert copier.node_id is not None, "a starting task has a node"
-        reason = format_backup_reason(volume.name)
+        reason = format_reason(Reason(code=ReasonCode.STOPPED_FOR_BACKUP, subject=volume.name))
         for task in view.tasks_of_node(copier.node_id).values():
             service = view.services.get(task.service_id)
             if service is None or not _writes_to_volume(view, task, volume) or is_job(service.spec):

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 
-_UNKNOWN_CODES = frozenset({ReasonCode.ADDRESS_CHANGED, ReasonCode.PORT_ACCESS_CHANGED, ReasonCode.DIRECTORY_LOST})
+_UNKNOWN_CODES = frozenset(
+    {
+        ReasonCode.ADDRESS_CHANGED,
+        ReasonCode.PORT_ACCESS_CHANGED,
+        ReasonCode.DIRECTORY_LOST,
+        ReasonCode.STOPPED_FOR_BACKUP,
+    }
+)
 """The codes that 0.5.0 can't decode."""
 
 

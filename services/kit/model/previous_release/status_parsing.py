@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.objects import NO_DISK_SPACE_MESSAGE, TaskStatus
+from swarmbus.kit.model.objects import TaskStatus
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason
 from swarmbus.kit.model.status.status_text import (
@@ -18,6 +18,7 @@ from swarmbus.kit.model.status.status_text import (
     CANARY_FAILED,
     CHECK_FAILED,
     ERROR_FORMATS,
+    NO_DISK_SPACE_MESSAGE,
     NOT_COMPARED,
     NOTE_FORMATS,
     OPTIONAL_DETAIL,

@@ -6,10 +6,8 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 
-_BACKED_UP: Final = " is being backed up"
 _OTHER_BRANCH: Final = "the repository has another branch with data that this volume lacks, up to snapshot "
 _BRANCH_CHOICES: Final = "the backups have branches with different data: choose "
 _INCONSISTENT: Final = "the snapshot is not consistent"
@@ -65,15 +63,6 @@ def format_branch_choices(choices: Iterable[str]) -> str:
 
 def reports_branch_choices(message: str) -> bool:
     return message.startswith(_BRANCH_CHOICES)
-
-
-def format_backup_reason(volume: str) -> str:
-    """Return the ``Task.reason`` of a task that stops for a backup."""
-    return f"volume {volume}{_BACKED_UP}"
-
-
-def was_stopped_for_backup(task: Task) -> bool:
-    return task.reason.endswith(_BACKED_UP)
 
 
 def parse_restore_test_failure(result: str) -> str:

@@ -54,6 +54,8 @@ class ReasonCode(StrEnum):
     """The task was stopped to free resources for the service ``subject``."""
     IDLE = "idle"
     """The task was stopped because its service scaled to zero."""
+    STOPPED_FOR_BACKUP = "stopped-for-backup"
+    """The task was stopped for a backup of the volume ``subject``."""
     RUNS_AS_ROOT = "runs-as-root"
     """The task runs as root, because it names a path in the private directory ``detail`` and has no sandbox."""
 
@@ -141,6 +143,7 @@ _DESCRIPTIONS = {
     ReasonCode.DIRECTORY_LOST: "bind source {detail} is missing or was replaced: its disk may not be mounted",
     ReasonCode.PREEMPTED: "preempted by service {subject}",
     ReasonCode.IDLE: "idle",
+    ReasonCode.STOPPED_FOR_BACKUP: "volume {subject} is being backed up",
     ReasonCode.RUNS_AS_ROOT: "runs as root to reach a path in {detail}",
     ReasonCode.RESTARTING: "restarting",
     ReasonCode.DUPLICATE_IDENTITY: "two hosts are using this node's identity: {detail}",

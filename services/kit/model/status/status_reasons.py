@@ -10,14 +10,25 @@ from __future__ import annotations
 
 from swarmbus.kit.model.objects import NodeStatus, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.previous_release.status_parsing import parse_reason, parse_task_status, parse_update_message
-from swarmbus.kit.model.states import NodeState
+from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason
-from swarmbus.kit.model.status.status_text import NODE_FORMATS, SHUTDOWN_FORMATS
+from swarmbus.kit.model.status.status_text import NODE_FORMATS, SHUTDOWN_FORMATS, WAIT_FORMATS
 
 
 def get_status_reason(status: TaskStatus) -> Reason:
     """Return a task's error, or else its wait or its progress."""
     return status.reason or parse_task_status(status)
+
+
+def lacked_disk_space(status: TaskStatus) -> bool:
+    """Return whether a task was rejected because its node had no space for its files. Another node might have some."""
+    return get_status_reason(status).code is ReasonCode.NO_DISK_SPACE
+
+
+def get_wait_message(status: TaskStatus) -> str:
+    """Return the message of a task that waits to be assigned to a node, or else an empty string."""
+    is_held = status.state is TaskState.NEW and get_status_reason(status).code in WAIT_FORMATS
+    return status.message if is_held or status.state is TaskState.PENDING else ""
 
 
 def get_shutdown_reason(task: Task) -> Reason:

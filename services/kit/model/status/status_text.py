@@ -17,6 +17,7 @@ from swarmbus.kit.model.status.reasons import Reason, ReasonCode, UpdateReason
 from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 
 PENDING: Final = "pending task scheduling"
+NO_DISK_SPACE_MESSAGE: Final = "rejected: no room"
 ERROR_FORMATS = {
     ReasonCode.EXITED: "task: non-zero exit ({exit_code}){detail}",
     ReasonCode.OUT_OF_MEMORY: "task: killed for exceeding its memory limit",
@@ -41,6 +42,7 @@ WAIT_FORMATS = {
 SHUTDOWN_FORMATS = {
     ReasonCode.PREEMPTED: "made room for service {subject}",
     ReasonCode.IDLE: "idle",
+    ReasonCode.STOPPED_FOR_BACKUP: "volume {subject} is being backed up",
     ReasonCode.NODE_CONDITION: "moved because of node condition {subject}",
 }
 """The formats of ``Task.reason``."""
