@@ -40,10 +40,6 @@ FROZEN = {
     "^pending task scheduling$": ["dispatcher/core/tasks/lifecycle.py"],
     "no room for {} MB more": ["addons/images/store.py"],
     "no room for [0-9]+ MB more": ["agent/drivers/docker/owned_images.py"],
-    " on 1 node$": [
-        "dispatcher/core/scheduler/node_index/rejection_reasons.py",
-        "dispatcher/core/health/placement.py",
-    ],
     "^pulling {}": ["agent/drivers/docker/pull_progress.py"],
     "^getting {}": ["agent/drivers/process/app_cache.py"],
     "^pulling $": ["kit/model/status/status_text.py"],

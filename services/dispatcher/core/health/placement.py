@@ -217,7 +217,7 @@ def _describe_unmet_requirements(
     if reason.passes is filters.filter_ready_nodes:
         node = fleet.nodes[row]
         return [f"the node is {describe_node_outage(node)}" if node else "the node was removed"]
-    return [reason.format_message(1, group).removesuffix(" on 1 node")]
+    return [reason.describe_obstacle(group)]
 
 
 LABEL = ".labels."

@@ -25,16 +25,19 @@ class NodeRejectionReason(Struct, frozen=True):
     """A filter, and the messages for the nodes that it rejects."""
 
     passes: Callable[[NodeIndex, SchedulingGroup], Bits]
-    one: str
-    many: str
-    """The message for several nodes.
+    obstacle: str
+    """What is wrong with a rejected node. ``[]`` is replaced with the required capabilities."""
+    template: str = "{obstacle} on {nodes}"
+    """The message for a number of nodes."""
 
-    ``{}`` is replaced with their number, and ``[]`` with the required capabilities.
-    """
+    def describe_obstacle(self, group: SchedulingGroup) -> str:
+        if "[]" not in self.obstacle:
+            return self.obstacle
+        return self.obstacle.replace("[]", " or ".join(map(describe_capability, group.drivers)))
 
     def format_message(self, nodes: int, group: SchedulingGroup) -> str:
-        text = self.one if nodes == 1 else self.many.format(nodes)
-        return text.replace("[]", " or ".join(map(describe_capability, group.drivers))) if "[]" in text else text
+        counted = "1 node" if nodes == 1 else f"{nodes} nodes"
+        return self.template.format(obstacle=self.describe_obstacle(group), nodes=counted)
 
 
 def describe_capability(capability: str) -> str:
@@ -53,38 +56,16 @@ def describe_capability(capability: str) -> str:
 
 
 REASONS = (
-    NodeRejectionReason(
-        filters.filter_ready_nodes, "1 node not available for new tasks", "{} nodes not available for new tasks"
-    ),
-    NodeRejectionReason(
-        filters.filter_by_capacity, "insufficient resources on 1 node", "insufficient resources on {} nodes"
-    ),
-    NodeRejectionReason(filters.filter_by_driver_and_plugins, "no [] on 1 node", "no [] on {} nodes"),
-    NodeRejectionReason(
-        filters.filter_by_constraints,
-        "scheduling constraints not satisfied on 1 node",
-        "scheduling constraints not satisfied on {} nodes",
-    ),
-    NodeRejectionReason(
-        filters.filter_by_platform, "unsupported platform on 1 node", "unsupported platform on {} nodes"
-    ),
-    NodeRejectionReason(
-        filters.has_ports_free, "host-mode port already in use on 1 node", "host-mode port already in use on {} nodes"
-    ),
-    NodeRejectionReason(
-        filters.is_below_max, "max replicas per node limit exceed", "max replicas per node limit exceed"
-    ),
-    NodeRejectionReason(
-        filters.filter_by_cluster_volumes,
-        "cannot fulfill requested CSI volume mounts on 1 node",
-        "cannot fulfill requested CSI volume mounts on {} nodes",
-    ),
-    NodeRejectionReason(
-        filters.filter_by_affinity, "affinity not satisfied on 1 node", "affinity not satisfied on {} nodes"
-    ),
-    NodeRejectionReason(
-        filters.filter_by_running_engine, "Docker engine down on 1 node", "Docker engine down on {} nodes"
-    ),
+    NodeRejectionReason(filters.filter_ready_nodes, "not available for new tasks", "{nodes} {obstacle}"),
+    NodeRejectionReason(filters.filter_by_capacity, "insufficient resources"),
+    NodeRejectionReason(filters.filter_by_driver_and_plugins, "no []"),
+    NodeRejectionReason(filters.filter_by_constraints, "scheduling constraints not satisfied"),
+    NodeRejectionReason(filters.filter_by_platform, "unsupported platform"),
+    NodeRejectionReason(filters.has_ports_free, "host-mode port already in use"),
+    NodeRejectionReason(filters.is_below_max, "max replicas per node limit exceed", "{obstacle}"),
+    NodeRejectionReason(filters.filter_by_cluster_volumes, "cannot fulfill requested CSI volume mounts"),
+    NodeRejectionReason(filters.filter_by_affinity, "affinity not satisfied"),
+    NodeRejectionReason(filters.filter_by_running_engine, "Docker engine down"),
 )
 """All filters, in order. A node is counted under the first filter that rejects it."""
 
