@@ -18,6 +18,7 @@ from swarmbus.client.client import Client
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.model.objects import Config, Secret, Service
+from swarmbus.kit.model.previous_release.status_parsing import is_paused_without_evidence
 from swarmbus.kit.model.quotas import QuotaLimits
 from swarmbus.kit.model.scaling_specs import CanaryStep
 from swarmbus.kit.model.specs import (
@@ -33,7 +34,6 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Availability, FailureAction, Role, UpdateState
-from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held, with_stable_spec
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from tests.sim.checkers import all_checkers

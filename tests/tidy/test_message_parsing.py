@@ -40,13 +40,12 @@ OTHER_PROGRAMS = {
 """The files that read the messages of Docker, restic, argparse, and others."""
 NOT_MESSAGES = {"raft/member/member.py", "supervisor/settings_subprocess.py"}
 """The files in which ``message`` is a dictionary."""
+PREVIOUS_RELEASE = "kit/model/previous_release/"
+"""The directory that reads what the previous release stores or sends only as text."""
 EXCEPTIONS = {
-    "kit/model/previous_release/status_parsing.py": "reads a status without a typed reason",
-    "kit/model/previous_release/database_servers.py": "reads the error of a server that runs its old code",
     "operations/upgrade/hosts.py": "reads the failure of a script on a host, which is only a sentence",
-    "kit/model/status/status_text.py": "classifies text for display, and finds a canary that is paused without evidence",
-    "kit/model/status/finding_text.py": "shortens findings for display",
-    "kit/model/status/backup_messages.py": "reads the results of backup tasks, which have no fields",
+    "kit/model/status/status_text.py": "compares and selects messages for display",
+    "kit/model/status/backup_messages.py": "reads a backup task's report of live database files",
     "web/dashboard/format.js": "finds the warnings in a command's output",
     "features/releases/static/rollback.js": "selects lines and flags from a command's output",
     "kit/model/status/short_references.py": "shortens IDs in any printed line, except in commands",
@@ -62,6 +61,7 @@ def test_only_listed_files_parse_messages() -> None:
     source = ROOT / "services"
     paths = (each for each in source.rglob("*") if each.suffix in {".py", ".js"})
     found = {str(each.relative_to(source)) for each in paths if any(map(is_parsing, each.read_text().splitlines()))}
+    found = {each for each in found if not each.startswith(PREVIOUS_RELEASE)}
     assert found == {*OTHER_PROGRAMS, *NOT_MESSAGES, *EXCEPTIONS}
 
 

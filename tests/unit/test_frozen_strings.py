@@ -30,6 +30,7 @@ from swarmbus.web.core import errors as docker_errors
 SOURCE = Path(swarmbus.__file__).parent
 TASK_FINDINGS = "dispatcher/core/health/tasks.py"
 FINDINGS = "dispatcher/core/health/services.py"
+BACKUP_MESSAGES = "kit/model/status/backup_messages.py"
 
 # Maps text to the files that produce or parse it. ^ and $ mark the start and end of a string, and {} is a placeholder.
 FROZEN = {
@@ -42,14 +43,20 @@ FROZEN = {
     "no room for [0-9]+ MB more": ["agent/drivers/docker/owned_images.py"],
     "^pulling {}": ["agent/drivers/docker/pull_progress.py"],
     "^getting {}": ["agent/drivers/process/app_cache.py"],
-    "^pulling $": ["kit/model/status/status_text.py"],
-    "^getting $": ["kit/model/status/status_text.py"],
+    "^pulling $": ["kit/model/previous_release/status_parsing.py"],
+    "^getting $": ["kit/model/previous_release/status_parsing.py"],
     "^task {}$": [TASK_FINDINGS],
     "^service {}$": [FINDINGS, "dispatcher/core/health/certificates.py"],
-    "^nothing: $": ["kit/model/status/finding_text.py"],
+    "^nothing: $": ["kit/model/previous_release/finding_text.py"],
     "^the host was restarted$": ["agent/taskd/task.py"],
     "^task: {}, and its exit status is not known$": ["agent/taskd/task.py"],
     "^bad: {}$": ["features/volume_backups/workflows/restore_tests.py"],
+    "^the repository has another branch with data that this volume lacks, up to snapshot $": [BACKUP_MESSAGES],
+    "^the backups have branches with different data: choose $": [BACKUP_MESSAGES],
+    "^the canary has too little evidence for a promotion: $": ["kit/model/status/status_text.py"],
+    "^canary ended$": ["dispatcher/core/tasks/lifecycle.py"],
+    "^node was drained$": ["dispatcher/core/tasks/lifecycle.py"],
+    "the task listens on port ": ["agent/shell/health.py", "features/applications/core/log_hints.py"],
     "^user {} on {}$": ["dispatcher/shell/requests.py"],
     "^user {} ({}) on {}$": ["dispatcher/shell/requests.py"],
     "^port {}/{} is already published by service": ["kit/state/transaction_checks.py"],

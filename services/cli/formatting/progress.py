@@ -19,9 +19,10 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput, TextStyle, colorize, has_color, replace_control_chars
 from swarmbus.kit.model.grouping import group_values
+from swarmbus.kit.model.previous_release.status_parsing import is_download_note
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
-from swarmbus.kit.model.status.status_text import format_status_message, is_download_note, strip_download_size
+from swarmbus.kit.model.status.status_text import format_status_message, strip_numbers_from_message
 
 MAX_DISPLAYED_SLOTS = 20
 """If a service has more tasks than this, only the overall progress and the reasons that tasks aren't running are shown."""
@@ -72,7 +73,7 @@ class PlainTextDisplay:
             # Print each reason only once. Compare lines without the task state, because a retry repeats the same
             # failure in new states. For downloads, also ignore numbers, because the size changes every second.
             is_download = state is TaskState.PREPARING and is_download_note(reason)
-            key = strip_download_size(f"{tasks}: {reason}") if is_download else f"{tasks}: {reason}"
+            key = strip_numbers_from_message(f"{tasks}: {reason}") if is_download else f"{tasks}: {reason}"
             if key not in self._printed:
                 self._printed.add(key)
                 self._output.print_to_stderr(f"{progress.name}: {tasks} {state.name.lower()}: {reason}")

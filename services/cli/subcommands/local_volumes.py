@@ -10,7 +10,7 @@ from swarmbus.cli.formatting.output import Row, TableCell, TextStyle
 from swarmbus.kit.messages.volumes import BACKUP_UNVERIFIED, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.objects import LocalVolume
-from swarmbus.kit.model.status.backup_messages import parse_restore_test_failure
+from swarmbus.kit.model.previous_release.backup_results import parse_restore_test_failure
 from swarmbus.kit.model.status.volume_availability import Nodes, get_node_display_name, get_volume_node_name
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.syntax.time_format import format_size, format_time_ago, format_timestamp

@@ -14,8 +14,8 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.logs import LogLine
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
+from swarmbus.kit.model.previous_release.finding_text import is_task_group, shorten_finding_subject
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.status.finding_text import is_task_group, shorten_finding_subject
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.spec.docker.from_docker import parse_service_spec

@@ -38,7 +38,7 @@ from swarmbus.features.volume_backups.records import (
 )
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.status.backup_messages import parse_conflicting_snapshot
+from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot
 from swarmbus.kit.model.storage.volume_copies import MESSAGE_FILE, VOLUME_PATH_VARIABLE
 from tests.shell.databases.test_cluster_copies import FULL, TAGS
 from tests.shell.volume_backups import test_backup_job

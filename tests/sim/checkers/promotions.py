@@ -5,11 +5,11 @@ from __future__ import annotations
 from swarmbus.kit.messages.control import UPDATE_SERVICE
 from swarmbus.kit.messages.secrets_configs import ROTATE_CONFIG, ROTATE_SECRET
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
+from swarmbus.kit.model.previous_release.status_parsing import is_paused_without_evidence
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_update_reason
-from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.canary import can_abort_update, get_canary_step
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size

@@ -18,6 +18,7 @@ from swarmbus.kit.messages.service_load import ResponseCounts
 from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Secret
+from swarmbus.kit.model.previous_release.status_parsing import is_paused_without_evidence
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -49,7 +50,6 @@ from swarmbus.kit.model.states import (
     UpdateState,
 )
 from swarmbus.kit.model.status.status_reasons import get_update_reason
-from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.syntax.scaling_syntax import parse_canary_steps
 from swarmbus.kit.model.workloads.canary import count_canary_tasks, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.scaling import with_autoscale

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 import swarmbus
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import NodeStatus, Task, TaskStatus, UpdateStatus
+from swarmbus.kit.model.previous_release.backup_results import parse_restore_test_failure
 from swarmbus.kit.model.previous_release.status_compatibility import omit_unsupported_reason
 from swarmbus.kit.model.states import NodeState, TaskState, UpdateState
-from swarmbus.kit.model.status.backup_messages import parse_restore_test_failure
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason, describe_reason
 from swarmbus.kit.model.status.status_reasons import (
     get_node_reason,

@@ -11,10 +11,10 @@ from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.versions.canary_transitions import describe_limited_analysis, list_analyzed_ports
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.previous_release.status_parsing import is_paused_without_evidence
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import Remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.status.status_reasons import get_update_reason
-from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.canary import get_canary_step
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 

@@ -33,6 +33,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.ids import SecretId, TaskId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.previous_release.status_parsing import is_paused_without_evidence
 from swarmbus.kit.model.security.secret_fingerprints import REJECTED_FINGERPRINT_LABEL
 from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, TaskState, UpdateState
 from swarmbus.kit.model.status.health_summary import WARN, format_update_message
@@ -48,7 +49,6 @@ from swarmbus.kit.model.status.remedy import (
     swarmctl,
 )
 from swarmbus.kit.model.status.status_reasons import get_update_reason
-from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images, may_run_several_images
 

@@ -16,11 +16,12 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.previous_release.status_parsing import is_paused_without_evidence
 from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.states import FailureAction, Protocol, PublishMode, TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import UpdateReason
-from swarmbus.kit.model.status.status_text import NOT_COMPARED, is_paused_without_evidence, with_update_reason
+from swarmbus.kit.model.status.status_text import NOT_COMPARED, with_update_reason
 from swarmbus.kit.model.workloads.canary import (
     can_abort_update,
     describe_canary_step,

@@ -58,10 +58,10 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
+from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
-from swarmbus.kit.model.status.backup_messages import parse_conflicting_snapshot
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey

@@ -6,9 +6,10 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.formatting.progress import format_slot_reasons
+from swarmbus.kit.model.previous_release.status_parsing import is_download_note
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress, SlotProgress
-from swarmbus.kit.model.status.status_text import format_status_message, is_download_note
+from swarmbus.kit.model.status.status_text import format_status_message
 
 
 class BriefDisplay:

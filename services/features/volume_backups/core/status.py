@@ -54,13 +54,10 @@ from swarmbus.kit.messages.volumes import (
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import JobStatus, Service, Task
+from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot, parse_restore_test_failure
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.backup_messages import (
-    parse_conflicting_snapshot,
-    parse_restore_test_failure,
-    reports_inconsistency,
-)
+from swarmbus.kit.model.status.backup_messages import reports_inconsistency
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import DatabaseServer, find_directory_engine, recognize_database
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names

@@ -46,7 +46,8 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
-from swarmbus.kit.model.status.backup_messages import parse_dump_path, reports_branch_choices, reports_inconsistency
+from swarmbus.kit.model.previous_release.backup_results import reports_branch_choices
+from swarmbus.kit.model.status.backup_messages import parse_dump_path, reports_inconsistency
 from swarmbus.kit.model.status.volume_availability import (
     Nodes,
     find_available_copy,

@@ -10,8 +10,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.objects import TaskStatus
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.objects import TaskStatus, UpdateStatus
+from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason
 from swarmbus.kit.model.status.status_text import (
     BEFORE_HEALTHY,
@@ -19,6 +19,7 @@ from swarmbus.kit.model.status.status_text import (
     CHECK_FAILED,
     ERROR_FORMATS,
     NO_DISK_SPACE_MESSAGE,
+    NO_EVIDENCE,
     NOT_COMPARED,
     NOTE_FORMATS,
     OPTIONAL_DETAIL,
@@ -118,3 +119,13 @@ def parse_update_message(message: str) -> UpdateReason:
         if (found := pattern.search(text)) is not None:
             return replace(reason, code=code, detail=found[1])
     return reason
+
+
+def is_paused_without_evidence(status: UpdateStatus) -> bool:
+    """Return whether a canary release is paused because nothing shows whether its version works."""
+    return status.state is UpdateState.PAUSED and status.canary is not None and status.message.startswith(NO_EVIDENCE)
+
+
+def is_download_note(message: str) -> bool:
+    """Return whether the note of a task that is being prepared reports a download."""
+    return message.startswith(("pulling ", "getting "))

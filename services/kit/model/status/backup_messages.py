@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 
-_OTHER_BRANCH: Final = "the repository has another branch with data that this volume lacks, up to snapshot "
-_BRANCH_CHOICES: Final = "the backups have branches with different data: choose "
+OTHER_BRANCH: Final = "the repository has another branch with data that this volume lacks, up to snapshot "
+BRANCH_CHOICES: Final = "the backups have branches with different data: choose "
 _INCONSISTENT: Final = "the snapshot is not consistent"
 _DUMP: Final = compile_lazily(r", but it also has a dump in the file '(.+)'(?: \(for ([\w ]+)\))?")
 
@@ -47,25 +46,9 @@ def parse_dump_tools(message: str) -> list[str]:
 
 def format_branch_conflict(snapshot_id: str, time: str) -> str:
     """Return a backup task's warning about the head of another open branch. A task's status has no field for it."""
-    return f"{_OTHER_BRANCH}{snapshot_id} of {time}"
-
-
-def parse_conflicting_snapshot(message: str) -> str:
-    """Return the snapshot ID from a warning about another branch, or an empty string."""
-    found = re.match(r"[0-9a-f]+\b", message.rpartition(_OTHER_BRANCH)[2]) if _OTHER_BRANCH in message else None
-    return found[0] if found else ""
+    return f"{OTHER_BRANCH}{snapshot_id} of {time}"
 
 
 def format_branch_choices(choices: Iterable[str]) -> str:
     """Return the error of a restore task whose selection is ambiguous."""
-    return _BRANCH_CHOICES + " or ".join(choices)
-
-
-def reports_branch_choices(message: str) -> bool:
-    return message.startswith(_BRANCH_CHOICES)
-
-
-def parse_restore_test_failure(result: str) -> str:
-    """Return the time and cause from a restore test's recorded result, or an empty string unless the test failed."""
-    tested_at, is_bad, cause = result.partition(": bad: ")
-    return f"{tested_at}: {cause}" if is_bad else ""
+    return BRANCH_CHOICES + " or ".join(choices)

@@ -19,9 +19,14 @@ from msgspec.structs import replace
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.previous_release.finding_text import (
+    FINAL_PREFIX,
+    parse_finding_task_name,
+    parse_outcome,
+    without_subject,
+)
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, Availability
-from swarmbus.kit.model.status.finding_text import FINAL_PREFIX, parse_finding_task_name, parse_outcome, without_subject
 from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, Counts
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value

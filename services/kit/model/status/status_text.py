@@ -75,16 +75,8 @@ def has_exit_code(error: str) -> bool:
 def strip_numbers_from_message(message: str) -> str:
     """Return a status message without its numbers, for comparison.
 
-    The node counts in a message change whenever a node fills up, and that change alone isn't worth a store write.
+    Node counts and download sizes change often, and such a change alone isn't worth a store write or a printed line.
     """
-    return re.sub(r"\d+", "", message)
-
-
-def is_download_note(message: str) -> bool:
-    return message.startswith(("pulling ", "getting "))
-
-
-def strip_download_size(message: str) -> str:
     return re.sub(r"\d+(\.\d+)?", "", message)
 
 
@@ -126,11 +118,6 @@ def with_update_reason(status: UpdateStatus, reason: UpdateReason) -> UpdateStat
     if reason.waiting_for_node:
         message += WAITING_FOR_NODE + reason.waiting_for_node
     return replace(status, message=message, reason=reason)
-
-
-def is_paused_without_evidence(status: UpdateStatus) -> bool:
-    """Return whether a canary release is paused because nothing shows whether its version works."""
-    return status.state is UpdateState.PAUSED and status.canary is not None and status.message.startswith(NO_EVIDENCE)
 
 
 def is_about_canary(message: str) -> bool:

@@ -14,11 +14,11 @@ from swarmbus.features.releases.records import (
 )
 from swarmbus.kit.errors import AlreadyExists, NotFound, PermissionDenied
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.previous_release.status_parsing import is_paused_without_evidence
 from swarmbus.kit.model.security.registry_logins import without_login
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.status.status_reasons import get_update_reason
-from swarmbus.kit.model.status.status_text import is_paused_without_evidence
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
 from swarmbus.kit.model.workloads.traffic_holds import is_paused_by_check

@@ -1,4 +1,4 @@
-"""Shortens the text of issues and findings for display."""
+"""Reads the parts of issues and findings that a 0.5.0 leader sends only within their text."""
 
 from __future__ import annotations
 
