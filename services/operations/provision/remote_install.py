@@ -94,6 +94,10 @@ def install_dir() -> Path:
     return Path(INSTALL_DIR) if is_root() else Path.home() / ".local" / "share" / "swarmbus"
 
 
+def sibling_path(home: Path, name: str) -> Path:
+    return home.with_name(f"{home.name}.{name}")
+
+
 def get_unit_file(home: Path) -> Path:
     return home / "lib" / "systemd" / "system" / UNIT
 
@@ -275,7 +279,14 @@ def install(request: dict[str, Any]) -> dict[str, Any]:
         os.replace(str(staging), str(final))
     link_executables(final / "bin")
     remove_upload(final)
-    return {"notes": [f"warning: {warning}"] if warning else []}
+    notes = [f"warning: {warning}"] if warning else []
+    old, broken = sibling_path(final, "old"), sibling_path(final, "broken")
+    if old.is_dir():
+        # A later upgrade must not roll back to what a killed one left. It may have the only copy of a user's files.
+        shutil.rmtree(str(broken), ignore_errors=True)
+        os.replace(str(old), str(broken))
+        notes.append(f"moved the earlier installation {old} to {broken}, which you can delete")
+    return {"notes": notes}
 
 
 def remove_upload(home: Path) -> None:
@@ -311,7 +322,7 @@ def stage_installation(final: Path, prepare: Callable[[Path], object]) -> Iterat
 
     Yield that directory, which the caller moves to ``final``, and a warning or an empty string.
     """
-    staging = final.with_name(final.name + ".new")
+    staging = sibling_path(final, "new")
     shutil.rmtree(str(staging), ignore_errors=True)
     umask = os.umask(0o022)  # Tasks run the installation's programs as other users.
     try:

@@ -30,6 +30,7 @@ from swarmbus.operations.provision.remote_install import (
     run_and_get_error,
     run_and_get_output,
     run_command,
+    sibling_path,
     stage_installation,
     write_settings,
 )
@@ -49,11 +50,11 @@ from swarmbus.operations.upgrade.discovery import (
     read_process_cmdline,
 )
 from swarmbus.operations.upgrade.remote_upgrade import (
+    discard,
     find_systemd_unit,
     lock_installation,
     make_restart_function,
     read_process_environ,
-    sibling_path,
 )
 
 ENTRIES = ("bin", "lib", "lib64", COPY, "pyvenv.cfg")
@@ -107,7 +108,8 @@ def find_repair_blocker(home: Path, state: Path) -> str:
         )
     if state.stat().st_uid != os.geteuid():
         return f"{state} belongs to another user: start the node the same way as before"
-    if any(home.resolve() / name in (state.resolve(), *state.resolve().parents) for name in ENTRIES):
+    replaced = [sibling_path(home.resolve(), "old"), *(home.resolve() / name for name in ENTRIES)]
+    if any(path in (state.resolve(), *state.resolve().parents) for path in replaced):
         return f"the state directory {state} is among the files to replace: move it first"
     process = find_supervisor(state)
     if process is not None:
@@ -132,6 +134,10 @@ def repair(request: dict[str, Any]) -> dict[str, Any]:
     home, state = install_dir(), Path(request["state_dir"])
     home.parent.mkdir(parents=True, exist_ok=True)
     lock_installation(home)
+    old = sibling_path(home.resolve(), "old")
+    if old.is_dir() and not any(home.glob("*")):
+        # An upgrade was killed between its two renames, so the previous release is the only installation.
+        os.replace(str(old), str(home.resolve()))
     broken, before = sibling_path(home, "broken"), list_packages(home)
     with stage_installation(home, create_replacement) as (staging, warning):
         if has_systemd() and find_supervisor(state) is None:
@@ -149,6 +155,7 @@ def repair(request: dict[str, Any]) -> dict[str, Any]:
                 shutil.move(str(staging / name), str(home / name))
     link_executables(home / "bin")
     remove_upload(home)
+    discard(old)
     lost = sorted(before - list_packages(home) - {"pip", "setuptools"})
     notes = [f"moved the broken installation to {broken}, which you can delete"] if found else []
     if lost:

@@ -39,6 +39,7 @@ from swarmbus.operations.provision.remote_install import (
     run_and_get_error,
     run_and_get_output,
     run_command,
+    sibling_path,
 )
 from swarmbus.operations.provision.remote_python import get_python_dir, get_upload_dir
 from swarmbus.operations.upgrade.discovery import discover_local_nodes
@@ -55,7 +56,7 @@ def uninstall(request: dict[str, Any]) -> dict[str, Any]:
     configured = get_state_dir(settings)
     state = Path(request["state_dir"] or configured).resolve()
     is_installed = (home / "bin" / "supervisor").exists()
-    copies = [home.with_name(f"{home.name}.{suffix}") for suffix in ("broken", "in-use", "old", "replaced", "new")]
+    copies = [sibling_path(home, suffix) for suffix in ("broken", "in-use", "old", "replaced", "new")]
     check_can_uninstall(home, state, configured.resolve())
     pythons = (get_python_dir(home), get_upload_dir(home))
     check_no_mounts(home, *copies, *pythons)

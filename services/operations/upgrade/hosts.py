@@ -251,7 +251,9 @@ class NodeUpgrader:
     def is_node_upgraded(self, node: Node) -> bool:
         _, running = self._hosts[node.id]
         is_current = running.runs == self._release.digest and self._is_release_installed(running)
-        return is_current and not running.runs_former_python and not self.needs_recovery(node)
+        # An upgrade that left the previous release is unfinished. A restart proves the new one, and removes that copy.
+        is_finished = not running.has_previous and not self.needs_recovery(node)
+        return is_current and is_finished and not running.runs_former_python
 
     def _is_release_installed(self, running: RunningNode) -> bool:
         """Return whether a host already has this release, the local host's dependencies, and its own Python.

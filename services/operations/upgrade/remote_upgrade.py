@@ -53,6 +53,7 @@ from swarmbus.operations.provision.remote_install import (
     run_and_get_output,
     run_command,
     run_package_command,
+    sibling_path,
     stage_installation,
     write_missing_programs,
 )
@@ -152,6 +153,7 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
     install_dir = Path(python).parent.parent
     packages = find_site_packages(install_dir, python)
     package = packages / "swarmbus"
+    kind = detect_install_type(install_dir, package)
     # Read with the permissions of the node's user, because that user controls these paths.
     with use_file_permissions_of(node.owner[0]):
         releases = sorted((state / "run" / "releases").glob("*"), key=lambda path: path.stat().st_mtime)
@@ -161,7 +163,8 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
                 name for name, digest in wanted.items() if compute_package_digest(package.with_name(name)) == digest
             ],
             "runs": compute_package_digest(releases[-1] / "swarmbus") if releases else "",
-            "has_previous": sibling_path(install_dir.resolve(), "old").is_dir(),
+            # An upgrade replaces no other kind of installation, so a directory with this name is then the user's.
+            "has_previous": kind in ("environment", "deb") and sibling_path(install_dir.resolve(), "old").is_dir(),
             "needs_python_copy": find_python_to_copy(install_dir) is not None,
             "uploaded_python": parse_version(read_manifest(get_copy_dir(install_dir)).get("version", "")),
             "compiled": list_compiled_packages(packages),
@@ -180,7 +183,7 @@ def describe_running_node(node: LocalNode, wanted: dict[str, str]) -> dict[str, 
         "unit": unit,
         "may_restart": may_restart,
         "home": str(install_dir.resolve()),
-        "kind": detect_install_type(install_dir, package),
+        "kind": kind,
         **digests,
         "runs_former_python": runs_former_python,
         "system": describe_platform(version[:2]),
@@ -338,7 +341,7 @@ def upgrade(request: dict[str, Any]) -> dict[str, Any]:
         sys.exit(f"{why}; the node was rolled back to its previous version")
     if why:
         sys.exit(why)
-    if old.exists():
+    if request["brings"] or node["has_previous"]:
         modify_installation(lambda: discard(old))
     if node["kind"] == "environment":
         modify_installation(lambda: remove_unused_pythons(install_dir, Path(node["python"]).parent.parent))
@@ -374,10 +377,6 @@ def has_previous_release(node: dict[str, Any], old: Path) -> bool:
     with use_file_permissions_of(node["owner"][0]):
         package = find_site_packages(old) / "swarmbus"
         return package.is_dir() and node["runs"] in ("", compute_package_digest(package))
-
-
-def sibling_path(install_dir: Path, name: str) -> Path:
-    return install_dir.with_name(f"{install_dir.name}.{name}")
 
 
 def discard(directory: Path) -> None:

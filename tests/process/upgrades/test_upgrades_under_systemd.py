@@ -108,5 +108,8 @@ def test_interrupted_upgrade_is_rolled_back_or_completed(tmp_path: Path, monkeyp
         swarmctl("upgrade", "--ssh", "w=root@m2", "w")
         assert swarmctl("ls").count(" Ready ") == 2
         assert (find().runs, machine.run("ls /opt")) == (release, "swarmbus\n")
+        machine.run("cp -al /opt/swarmbus /opt/swarmbus.old")  # The upgrade was killed after the restart.
+        swarmctl("upgrade", "w")
+        assert machine.run("ls /opt") == "swarmbus\n"
         machine.run(f"sed -i '$a # an older release' {PACKAGE}/public.py")
         assert "w on root@m2: install" in swarmctl("upgrade", "--dry-run", "w")

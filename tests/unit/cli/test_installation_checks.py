@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -51,3 +52,27 @@ def test_failed_join_keeps_token_private_and_restores_guards(tmp_path: Path, mon
     with pytest.raises(SystemExit, match=r"^600$"):
         remote_install.start_with_systemd("supervisor", tmp_path, {}, "token")
     assert set(tmp_path.iterdir()) == before
+
+
+@pytest.mark.parametrize(
+    ("step", "names"),
+    [
+        (remote_install.install, ["home.old"]),
+        (remote_repair.repair, ["home.old"]),
+        (remote_repair.repair, ["home", "home.old"]),
+    ],
+)
+def test_installer_clears_previous_release_of_killed_upgrade_and_keeps_only_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: Callable[..., object], names: list[str]
+) -> None:
+    for name in names:
+        (tmp_path / name / "lib/python3.15/site-packages/driver").mkdir(parents=True)
+    for name in ("extract_archive", "keep_python", "find_startup_error", "link_executables"):
+        monkeypatch.setattr(remote_install, name, lambda _: "")
+    for name in ("has_systemd", "lock_installation", "link_executables"):
+        monkeypatch.setattr(remote_repair, name, lambda *_: "")
+    for module in (remote_install, remote_repair):
+        monkeypatch.setattr(module, "install_dir", lambda: tmp_path / "home")
+    step({"state_dir": str(tmp_path / "state")})
+    assert sorted(each.name for each in tmp_path.iterdir()) == ["home", "home.broken"]
+    assert (tmp_path / "home.broken/lib/python3.15/site-packages/driver").exists()

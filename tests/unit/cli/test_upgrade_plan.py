@@ -64,11 +64,13 @@ def test_upgrade_tries_last_working_ssh_target_before_guessing_from_other_nodes(
     assert list_ssh_targets(node("w1"), {}, "") == ["w1"]
 
 
-def test_node_is_not_considered_upgraded_while_it_is_down_even_with_new_release_installed() -> None:
+def test_node_is_not_considered_upgraded_while_interrupted_upgrade_has_left_previous_release() -> None:
     fleet = NodeUpgrader(user="", package="", report=print, unlock_key="")
-    same = replace(INSTALLED, kind="deb", release=fleet._release.digest, runs=fleet._release.digest, has_previous=True)
+    same = replace(INSTALLED, kind="deb", release=fleet._release.digest, runs=fleet._release.digest)
     fleet._hosts[NodeId("w1")] = RemoteHost("w1"), same
     assert fleet.is_node_upgraded(node("w1"))
+    fleet._hosts[NodeId("w1")] = RemoteHost("w1"), replace(same, has_previous=True)
+    assert not fleet.is_node_upgraded(node("w1"))
     assert not fleet.is_node_upgraded(node("w1", state=NodeState.DOWN))
 
 
