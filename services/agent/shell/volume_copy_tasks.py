@@ -46,6 +46,7 @@ from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.task_declarations import RestoreTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.files import make_directory, write_atomic
+from swarmbus.kit.runtime.host.system_commands import run_program
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -261,14 +262,7 @@ class VolumeCopyController:
             return source_dir
         command = ("cp", "--archive", "--reflink=always", "--", str(source_dir), str(top))
         # Discard the output, because on a file system without clones, it has an error for each file.
-        process = await asyncio.create_subprocess_exec(*command, stdin=DEVNULL, stdout=DEVNULL, stderr=DEVNULL)
-        try:
-            code = await process.wait()
-        except asyncio.CancelledError:
-            process.kill()
-            await process.wait()
-            raise
-        if code:
+        if (await run_program(command, None, stderr=DEVNULL)).returncode:
             await _remove_directory(top)
             return source_dir
         self._clone.unlink(missing_ok=True)

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from swarmbus.gateway.plane.resources.optional_packages import PACKAGE_PATH_VARIABLE
 from swarmbus.kit import portable
+from swarmbus.kit.model.text import describe_program_failure
 from swarmbus.kit.portable import get_peer_credentials
 from swarmbus.kit.runtime.host.processes import watch_exit
 from swarmbus.kit.runtime.host.system_commands import run_program
@@ -75,7 +76,7 @@ async def check_worker_imports(timeout_s: float) -> None:
     command = (*_PYTHON, "-c", "import swarmbus.gateway.plane.__main__")
     done = await run_program(command, timeout_s, env=_build_environment())
     if done.returncode:
-        cause = done.stderr.strip().rpartition("\n")[2] or f"exit code {done.returncode}"
+        cause = describe_program_failure(done.stderr, done.returncode)
         raise RuntimeError(f"this version's data plane worker cannot start: {cause}")
 
 

@@ -27,6 +27,16 @@ def describe_exception(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
+def get_last_line(output: str | bytes) -> str:
+    """Return the last line of a program's output, which usually has the reason for a failure."""
+    text = output if isinstance(output, str) else output.decode(errors="replace")
+    return text.strip().rpartition("\n")[2]
+
+
+def describe_program_failure(errors: str | bytes, exit_code: int | None) -> str:
+    return get_last_line(errors) or f"exit code {exit_code}"
+
+
 def bracket_host(host: str) -> str:
     """Return a host as a URL has it, with an IPv6 address in brackets."""
     return f"[{host}]" if ":" in host else host

@@ -28,6 +28,7 @@ from urllib.request import Request, urlopen
 from swarmbus import VERSION
 from swarmbus.client.connection import RUNS_ON_LEADER
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.text import get_last_line
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_chunks
 from swarmbus.kit.runtime.host.system_commands import run_program
@@ -190,7 +191,7 @@ async def _download_wheels(wheels: Sequence[LockedPackage], scratch: Path) -> No
         raise _build_download_error(names, "pip timed out", _WHEEL_HINT) from None
     for wheel in wheels:
         if not (scratch / wheel.file_name).is_file():
-            reason = done.stderr.strip().rpartition("\n")[2] or "the index has another file for that version"
+            reason = get_last_line(done.stderr) or "the index has another file for that version"
             raise _build_download_error(wheel.file_name, reason, _WHEEL_HINT)
         _add_to_cache(scratch / wheel.file_name, wheel, _WHEEL_HINT)
 

@@ -16,7 +16,6 @@ import os
 import platform
 import re
 import shutil
-import signal
 import subprocess
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -38,6 +37,7 @@ from swarmbus.features.applications.builders.toolchain import (
 )
 from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.runtime.host.process_groups import kill_process_group
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, hash_files, walk_files
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
 
@@ -334,8 +334,7 @@ def _run_command(request: BuildRequest, command: BuildCommand, directory: Path, 
             outcome = _wait_for_command(process, request.canceled, reader)
         finally:
             # Also stop background processes, which could otherwise change the output after it is cached.
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(process.pid, signal.SIGKILL)
+            kill_process_group(process.pid)
             process.wait()
         reader.forward(is_final=True)
         if not outcome:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import Mapping
 from pathlib import Path
 from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
 from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.runtime.host.process_groups import kill_process_group
 
 _ENVIRONMENT: Final = {
     "GIT_CONFIG_GLOBAL": os.devnull,
@@ -36,7 +36,7 @@ def run_git(directory: Path, *args: str, env: Mapping[str, str] | None = None, t
         try:
             output, errors = git.communicate(timeout=timeout_s)
         except TimeoutExpired:
-            os.killpg(git.pid, signal.SIGKILL)
+            kill_process_group(git.pid)
             raise GitError(f"git did not finish within {timeout_s:.0f} seconds") from None
     if git.returncode:
         raise GitError(f"git failed: {errors[-1000:].decode(errors='replace').strip()}")

@@ -23,6 +23,7 @@ from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.previous_release.database_servers import explain_configuration_failure
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.text import get_last_line
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import with_forced_update
@@ -63,7 +64,7 @@ async def send_configuration(
             reached.add(task.id)
         # A task that lacks the new password gets it from the secret when it is replaced.
         elif not (adopted_hash and code == UNRECOVERABLE_EXIT_CODE):
-            reason = errors.decode(errors="replace").strip().rpartition("\n")[2].removeprefix("error: ")
+            reason = get_last_line(errors).removeprefix("error: ")
             reason = explain_configuration_failure(database.name, reason)
             raise FailedPrecondition(f"cannot configure database {database.name}: {reason or f'exit code {code}'}")
     return reached

@@ -18,6 +18,7 @@ from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.programs.restic import ResticRepository
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, PermissionDenied, Unavailable
+from swarmbus.kit.model.text import describe_program_failure
 from swarmbus.kit.model.value import Value
 
 CATALOG: Final = "swarmbus-catalog"
@@ -72,7 +73,7 @@ def add_snapshot(repository: ResticRepository, value: Value, *command: str) -> N
         with staged.open("wb") as file:
             done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=file, stderr=subprocess.PIPE, check=False)
         if done.returncode:
-            reason = done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {done.returncode}"
+            reason = describe_program_failure(done.stderr, done.returncode)
             raise FailedPrecondition(f"cannot write the backup to a temporary file: {reason}")
         repository.run(*backup, FILE_NAME, directory=staged.parent)
     finally:

@@ -39,6 +39,7 @@ from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.text import describe_program_failure
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
@@ -296,7 +297,7 @@ async def _run_in_task(context: Context, task_id: TaskId, request: store.AnyStor
     try:
         reply = msgspec.msgpack.decode(output, type=store.StoreReply)
     except msgspec.DecodeError:
-        cause = errors.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {session.exit_code}"
+        cause = describe_program_failure(errors, session.exit_code)
         kind = FailedPrecondition if 0 < (session.exit_code or 0) < 128 else Unavailable
         raise kind(f"the command that accesses the backups failed: {cause}") from None
     if reply.error is None:

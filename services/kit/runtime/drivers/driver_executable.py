@@ -10,11 +10,12 @@ import asyncio
 import contextlib
 import os
 import re
-import signal
 from pathlib import Path
 
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, NotFound
+from swarmbus.kit.model.text import get_last_line
 from swarmbus.kit.runtime.host.ownership import check_safe_path, find_ownership_problem
+from swarmbus.kit.runtime.host.process_groups import kill_process_group
 
 STEP_S = 15.0
 RESPONSE_BYTES_MAX = 1 << 20
@@ -86,14 +87,12 @@ async def run_driver_step(program: Path, step: str, request: bytes, step_s: floa
         # Kill the process group if the driver is still running, or if it has exited but one of its children still holds
         # its output open.
         if not has_exited:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+            kill_process_group(process.pid)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_KILL_WAIT_S):
                     await process.communicate()
     if process.returncode:
-        error_lines = stderr.decode(errors="replace").strip().splitlines()
-        last = error_lines[-1][:500] if error_lines else f"exited with code {process.returncode}"
+        last = get_last_line(stderr)[:500] or f"exited with code {process.returncode}"
         raise FailedPrecondition(f"{program.name} {step}: {last}")
     if len(data) > RESPONSE_BYTES_MAX:
         raise FailedPrecondition(f"{program.name} {step} returned more than {RESPONSE_BYTES_MAX} bytes")

@@ -51,19 +51,24 @@ async def run(program: str, *arguments: str, input_text: str = "", namespace: st
 
 
 async def run_program(
-    command: Sequence[str], timeout_s: float, *, stdin: bytes | int = DEVNULL, env: Mapping[str, str] | None = None
+    command: Sequence[str],
+    timeout_s: float | None,
+    *,
+    stdin: bytes | int = DEVNULL,
+    stderr: int = PIPE,
+    env: Mapping[str, str] | None = None,
 ) -> CompletedProcess[str]:
     """Run a program until it exits. A timeout or a cancellation kills it. Raises TimeoutError or OSError.
 
     ``stdin`` is the program's input, or a descriptor to read it from.
     """
     source, data = (PIPE, stdin) if isinstance(stdin, bytes) else (stdin, None)
-    process = await asyncio.create_subprocess_exec(*command, stdin=source, stdout=PIPE, stderr=PIPE, env=env)
+    process = await asyncio.create_subprocess_exec(*command, stdin=source, stdout=PIPE, stderr=stderr, env=env)
     try:
         async with asyncio.timeout(timeout_s):
-            stdout, stderr = await process.communicate(data)
+            output, errors = await process.communicate(data)
     finally:
         if process.returncode is None:
             process.kill()
         code = await process.wait()
-    return CompletedProcess(command, code, stdout.decode(errors="replace"), stderr.decode(errors="replace"))
+    return CompletedProcess(command, code, output.decode(errors="replace"), (errors or b"").decode(errors="replace"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import sys
 import tempfile
 from collections.abc import Callable
@@ -22,6 +21,7 @@ from swarmbus.features.applications.git.follow.remote import read_branch
 from swarmbus.features.applications.git.follow.webhook import WebhookReceiver
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.kit.runtime.host.process_groups import kill_process_group
 
 POLL_S: Final = 30.0
 POLL_GAP_S: Final = 1.0
@@ -125,8 +125,7 @@ class Follower:
                 output[:] = (output + chunk)[-OUTPUT_BYTES_MAX:]
             return await process.wait()
         finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+            kill_process_group(process.pid)
 
 
 async def _wait(event: asyncio.Event, timeout_s: float) -> None:

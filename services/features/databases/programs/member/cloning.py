@@ -6,9 +6,7 @@ ever confirmed.
 
 from __future__ import annotations
 
-import os
 import shutil
-import signal
 import subprocess
 import tempfile
 from contextlib import suppress
@@ -29,6 +27,7 @@ from swarmbus.features.databases.task_contract import ROLE_FACT, MemberRole
 from swarmbus.kit.errors import ResourceExhausted, Unavailable
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.runtime.files import sync_directory, sync_file_system
+from swarmbus.kit.runtime.host.process_groups import kill_process_group
 
 _CLONE_DIRECTORY: Final = "cloned"
 """Has a complete clone that is about to become the data directory."""
@@ -131,8 +130,7 @@ def _run_base_backup(task: MemberTask, lock: int, state: SharedState, target: Pa
                         if copied_bytes == previous_bytes:
                             raise Unavailable("the primary has stopped sending data") from None
         except BaseException:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)  # A second process streams the WAL.
+            kill_process_group(process.pid)  # A second process streams the WAL.
             raise
     if process.returncode:
         raise Unavailable(summarize_output(output.decode(errors="replace"), process.returncode))

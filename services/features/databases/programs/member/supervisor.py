@@ -61,6 +61,7 @@ from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.model.workloads.task_reports import StatusWarning
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import write_atomic
+from swarmbus.kit.runtime.host.process_groups import kill_process_group
 
 _LAUNCHER: Final = Path(__file__).with_name("plugin") / "launcher.py"
 _TICK_S: Final = 0.1
@@ -191,8 +192,7 @@ def _run_patroni(task: MemberTask, lock: int, warnings: list[StatusWarning]) -> 
             is_stalled = _watch(task, patroni, channel, monitor, stop)
         finally:
             monitor.stop()
-            with suppress(ProcessLookupError):
-                os.killpg(patroni.pid, signal.SIGKILL)
+            kill_process_group(patroni.pid)
             patroni.wait()
             processes.abort_postgres(task.data)
             processes.reap_orphans(patroni)
