@@ -59,27 +59,27 @@ def fdatasync(descriptor: int) -> None:
 def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name, flags)
-    return _call_libc("memfd_create", name.encode(), flags)
+    return call_libc("memfd_create", name.encode(), flags)
 
 
 def pidfd_open(pid: int) -> int:
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _call_libc("syscall", _SYS_PIDFD_OPEN, pid, 0)
+    return call_libc("syscall", _SYS_PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(pidfd, number)
     else:
-        _call_libc("syscall", _SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0)
+        call_libc("syscall", _SYS_PIDFD_SEND_SIGNAL, pidfd, number, None, 0)
 
 
 def prlimit(pid: int, kind: int, limits: tuple[int, int]) -> None:
     if hasattr(resource, "prlimit"):
         resource.prlimit(pid, kind, limits)
     else:
-        _call_libc("prlimit64", pid, kind, struct.pack("qq", *limits), None)
+        call_libc("prlimit64", pid, kind, struct.pack("qq", *limits), None)
 
 
 def spawn_in_new_session(
@@ -112,7 +112,7 @@ def spawn_in_new_session(
 
     call("posix_spawnattr_init", attributes)  # The signal mask in the attributes is initially empty.
     for number in setsigdef:
-        _call_libc("sigaddset", defaults, number)
+        call_libc("sigaddset", defaults, number)
     call("posix_spawnattr_setsigdefault", attributes, defaults)
     call("posix_spawnattr_setflags", attributes, _POSIX_SPAWN_SETSID | _POSIX_SPAWN_SETSIGMASK | _POSIX_SPAWN_SETSIGDEF)
     call("posix_spawn_file_actions_init", actions)
@@ -127,7 +127,7 @@ def spawn_in_new_session(
     return pid.value
 
 
-def _call_libc(function: str, *arguments: object) -> int:
+def call_libc(function: str, *arguments: object) -> int:
     """Call a function that returns -1 and sets errno on failure. Raises OSError."""
     import ctypes  # noqa: PLC0415 - slow to import, and most builds don't need it
 

@@ -146,14 +146,19 @@ def sync_file_system(directory: Path | int) -> None:
     Unlike fsync, syncfs also covers links, device nodes, and unreadable files, and needs only one journal commit for a
     whole tree. Linux reports write errors to syncfs since version 5.8.
     """
-    import ctypes  # noqa: PLC0415 - most commands don't need it
-
     descriptor = os.dup(directory) if isinstance(directory, int) else os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        portable.call_libc("syncfs", descriptor)
     finally:
         os.close(descriptor)
+
+
+def remove_path(path: Path) -> None:
+    """Remove a directory tree, a file, or a symbolic link, if it exists. Links are never followed."""
+    if path.is_dir(follow_symlinks=False):
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
 
 
 def remove_atomically(path: Path) -> None:

@@ -26,7 +26,7 @@ from pathlib import Path
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.lifecycle.exit_codes import ExitCode, exit_code_from_error
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.runtime.files import REAL_DISK, FileLock, make_directory, sync_directory, write_atomic
+from swarmbus.kit.runtime.files import REAL_DISK, FileLock, make_directory, remove_path, sync_directory, write_atomic
 from swarmbus.kit.runtime.host.former_node_ids import FORMER_IDS, VOLUME_RECORDS, record_former_node_id
 from swarmbus.kit.runtime.host.ownership import find_ownership_problem
 from swarmbus.kit.runtime.log import Log
@@ -235,10 +235,7 @@ def _remove_path(path: Path) -> None:
 
 def _delete_directory_contents(directory: Path) -> None:
     for path in directory.iterdir():
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path)
-        else:
-            path.unlink()
+        remove_path(path)
 
 
 def _remove_directory_if_empty(path: Path) -> None:

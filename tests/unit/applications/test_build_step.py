@@ -9,7 +9,6 @@ import subprocess
 import sys
 from pathlib import Path
 from threading import Event
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -305,7 +304,7 @@ def test_build_cache_stores_no_entry_when_syncfs_fails(tmp_path: Path, monkeypat
         return -1
 
     with monkeypatch.context() as patch:
-        patch.setattr(ctypes, "CDLL", lambda *_, **__: SimpleNamespace(syncfs=fail))
+        patch.setattr(ctypes, "CDLL", lambda *_, **__: {"syncfs": fail})
         with pytest.raises(OSError, match="Input/output error"):
             get_or_build_directory(tmp_path, "key", SystemClock(), _write_many_files)
     assert not list(tmp_path.iterdir())

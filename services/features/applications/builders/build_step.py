@@ -37,6 +37,7 @@ from swarmbus.features.applications.builders.toolchain import (
 )
 from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.runtime.files import remove_path
 from swarmbus.kit.runtime.host.process_groups import kill_process_group
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, hash_files, walk_files
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
@@ -114,7 +115,7 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
                 elif command.is_needed is None or command.is_needed(directory):
                     _run_and_report(request, command, directory, variables)
         for name in discarded:
-            _remove_path(staging / name)
+            remove_path(staging / name)
         _remove_secret_files(request, staging)
         _defer_inlined_variables(request, staging)
         _check_for_host_credentials(toolchains, staging)
@@ -391,10 +392,3 @@ def _wait_for_command(process: subprocess.Popen[bytes], canceled: Event, reader:
                 return f"exited with code {code}"
             return ""
     return f"did not finish within {TIMEOUT_S / 60:.0f} minutes"
-
-
-def _remove_path(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)

@@ -18,7 +18,6 @@ from __future__ import annotations
 import lzma
 import os
 import re
-import shutil
 import stat
 import zlib
 from collections.abc import Callable, Iterator
@@ -29,6 +28,7 @@ from typing import Final, NamedTuple
 from swarmbus.addons.file_trees import PATH_ONLY, proc_fd_path
 from swarmbus.features.volume_backups.records import CONSISTENT_SUFFIX
 from swarmbus.kit.model.storage.databases import POSTGRESQL
+from swarmbus.kit.runtime.files import remove_path
 
 SQLITE: Final = "SQLite"
 REDIS: Final = "Redis"
@@ -198,9 +198,9 @@ def _replace_data_directory(directory: Path, base_backup: Path, copied_at: float
     for each in [each for each in directory.iterdir() if each != base_backup]:
         copy = base_backup / each.name
         if not _is_absent_from_base_backup(each, copy, copied_at):
-            _remove(each)
+            remove_path(each)
         elif os.path.lexists(copy):
-            _remove(copy)
+            remove_path(copy)
     for each in list(base_backup.iterdir()):
         each.rename(directory / each.name)
     base_backup.rmdir()
@@ -221,7 +221,7 @@ def _replace_append_only_file(manifest: Path, rdb_file: Path) -> None:
     """Make an RDB file the only part of an AOF. A server that uses an AOF ignores ``dump.rdb``."""
     for each in list(manifest.parent.iterdir()):
         if each != manifest and each.name.startswith(f"{manifest.stem}."):
-            _remove(each)
+            remove_path(each)
     base = rdb_file.rename(manifest.with_suffix(".1.base.rdb"))
     manifest.write_bytes(os.fsencode(f"file {base.name} seq 1 type b\n"))
 
@@ -231,13 +231,6 @@ def describe_databases(databases: list[Database], volume: Path) -> str:
     first, others = databases[0], len(databases) - 1
     location = "" if first.path == volume else f" ({str(first.path.relative_to(volume))!r})"
     return f"a running {first.engine} database{location}" + (f" and {others} more" if others else "")
-
-
-def _remove(path: Path) -> None:
-    if stat.S_ISDIR(path.lstat().st_mode):
-        shutil.rmtree(path)
-    else:
-        path.unlink()
 
 
 def _walk(top: Path) -> Iterator[tuple[Path, _Entries]]:

@@ -7,7 +7,6 @@ installed, and its modules are imported from the application's files.
 from __future__ import annotations
 
 import re
-import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -15,6 +14,7 @@ from typing import Final
 from swarmbus.features.applications.builders.python.distributions import Package
 from swarmbus.features.applications.builders.python.workspace import Workspace, hash_path
 from swarmbus.features.applications.builders.toolchain import APP_DIR
+from swarmbus.kit.runtime.files import remove_path
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory, walk_files
 from swarmbus.operations.packages.interpreters import Interpreter
@@ -105,7 +105,7 @@ def _import_from_app_files(target: Path, package: Package, project: Path, worksp
     for root in (prefix, prefix / "src", *(prefix / each.name for each in sorted(project.iterdir()) if each.is_dir())):
         if all(str(root / name) in uploaded for name in installed):
             for top in tops:
-                shutil.rmtree(top) if top.is_dir() else top.unlink()
+                remove_path(top)
             (target / f"_{package.name}.pth").write_text(format_search_path_line(str(root)))
             for record in target.glob("*.dist-info/RECORD"):
                 _rewrite_record(record)

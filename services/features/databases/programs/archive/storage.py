@@ -20,7 +20,7 @@ from swarmbus.features.databases.core.archive_manifest import BaseBackup, Histor
 from swarmbus.features.databases.programs.archive.files import COMPRESSED, Archive, list_directory, list_segment_files
 from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.kit.errors import Unavailable
-from swarmbus.kit.runtime.files import make_directory, sync_directory
+from swarmbus.kit.runtime.files import make_directory, remove_path, sync_directory
 
 _COMPRESS_TIMEOUT_S: Final = 120.0
 
@@ -67,7 +67,7 @@ def remove_unlisted_backups(archive: Archive, backups: Collection[BaseBackup]) -
     listed_ids = {backup.id for backup in backups}
     for entry in list_directory(archive.base):
         if entry.name not in listed_ids:
-            (shutil.rmtree if entry.is_dir(follow_symlinks=False) else os.unlink)(entry.path)
+            remove_path(Path(entry.path))
     # Barman wrote these for the backups of formats 1 and 2.
     for entry in list_directory(archive.server / "meta"):
         if entry.name.partition("-")[0] not in listed_ids and entry.is_file():

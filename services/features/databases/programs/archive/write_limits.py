@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import struct
 from collections.abc import Callable
@@ -41,20 +40,14 @@ def start_with_write_limit[ResultT](directory: Path, start: Callable[[], ResultT
 
 
 def _restrict_thread(directory: Path) -> None:
-    access = sum(_ACCESS_BY_VERSION[: _call("syscall", _CREATE_RULESET, 0, 0, _GET_VERSION)])
+    access = sum(_ACCESS_BY_VERSION[: portable.call_libc("syscall", _CREATE_RULESET, 0, 0, _GET_VERSION)])
     with ExitStack() as stack:
         attributes = struct.pack("=Q", access)
-        stack.callback(os.close, ruleset := _call("syscall", _CREATE_RULESET, attributes, len(attributes), 0))
+        stack.callback(
+            os.close, ruleset := portable.call_libc("syscall", _CREATE_RULESET, attributes, len(attributes), 0)
+        )
         for path, allowed in ((directory, access), (Path(os.devnull), _WRITE_FILE)):
             stack.callback(os.close, descriptor := os.open(path, portable.O_PATH))
-            _call("syscall", _ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", allowed, descriptor), 0)
-        _call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
-        _call("syscall", _RESTRICT_SELF, ruleset, 0)
-
-
-def _call(function: str, *arguments: int | bytes) -> int:
-    widened = (ctypes.c_long(each) if isinstance(each, int) else each for each in arguments)
-    result: int = ctypes.CDLL(None, use_errno=True)[function](*widened)
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
+            portable.call_libc("syscall", _ADD_RULE, ruleset, _PATH_BENEATH, struct.pack("=Qi", allowed, descriptor), 0)
+        portable.call_libc("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+        portable.call_libc("syscall", _RESTRICT_SELF, ruleset, 0)
