@@ -127,10 +127,9 @@ async def _restore_backup(context: Context, flags: argparse.Namespace) -> None:
     content = _read_backup_file(flags)
     foreign = await _objects_not_in_backup(context, content)
     if foreign:
-        more = ", …" if len(foreign) > len(foreign[:5]) else ""
         raise FailedPrecondition(
             "a backup can only be restored into a new cluster, and this one has objects that are not in the "
-            f"backup: {', '.join(foreign[:5])}{more}"
+            f"backup: {format_names(foreign)}"
         )
     if flags.dry_run:
         context.output.print_line(f"would restore {_format_backup_summary(content)}")

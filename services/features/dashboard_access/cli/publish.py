@@ -14,6 +14,7 @@ from swarmbus.features.dashboard_access.workflows.publish import publish_dashboa
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.cluster_specs import LETS_ENCRYPT, AcmeConfig
+from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.runtime.text_files import read_input_line
 
@@ -82,7 +83,7 @@ async def _choose_acme_server(context: Context, flags: argparse.Namespace) -> Ac
 async def _unpublish(context: Context, flags: argparse.Namespace) -> None:
     await require_admin(context)
     was_published, ended = await unpublish_dashboard(context)
-    sessions = f"{ended} session{'' if ended == 1 else 's'}"
+    sessions = format_count(ended, "session")
     if not was_published:
         context.output.print_to_stderr("The dashboard is not published." + (f" Ended {sessions}." if ended else ""))
         return

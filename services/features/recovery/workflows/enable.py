@@ -47,6 +47,7 @@ from swarmbus.kit.errors import (
     PermissionDenied,
     SwarmError,
 )
+from swarmbus.kit.model.text import format_names
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 POLL_S: Final = 1.0
@@ -134,7 +135,7 @@ async def wait_for_first_copy(context: Context, timeout_s: float | None) -> Back
         ]
         if not pending or report.mode != Mode.ENABLED:
             return report
-        text = pending[0].title + (f" and {len(pending) - 1} more" if pending[1:] else "")
+        text = format_names((each.title for each in pending), limit=1, separator=" ")
         if timeout_s is not None and waited_s >= timeout_s:
             raise DeadlineExceeded(f"backups are enabled, but are still copying {text}: see `swarmctl backup status`")
         if text != printed:

@@ -62,6 +62,7 @@ from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarm
 from swarmbus.kit.model.storage.databases import DatabaseServer, find_directory_engine, recognize_database
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.system_tasks import find_system_volume, is_system_volume
 from swarmbus.kit.state.view import StoreView, get_task_spec
 
@@ -123,13 +124,12 @@ def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
         if get_volume_key(each.volume.held) not in covered and not is_system_volume(each.volume, system)
     ]
     if unprotected:
-        names = [f"{each.volume.name} ({', '.join(each.used_by)})" for each in unprotected[:LISTED_MAX]]
-        more = f" and {len(unprotected) - LISTED_MAX} more" if len(unprotected) > LISTED_MAX else ""
+        names = [f"{each.volume.name} ({', '.join(each.used_by)})" for each in unprotected]
         first = unprotected[0].volume.name
         yield VolumeProblem(
             volume=first,
             node="",
-            what=f"never backed up: {', '.join(names)}{more}",
+            what=f"never backed up: {format_names(names, LISTED_MAX)}",
             **suggest(
                 "run ",
                 swarmctl("volume backup", first, "--to", Placeholder("NODE:/DIRECTORY"), "--schedule", "0 3 * * *"),

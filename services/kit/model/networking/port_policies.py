@@ -19,6 +19,7 @@ from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, Serv
 from swarmbus.kit.model.states import Protocol, PublishMode, Role
 from swarmbus.kit.model.status.remedy import Placeholder, host_command, suggest
 from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
+from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
@@ -161,7 +162,7 @@ def find_bypass_warnings(specs: Iterable[ServiceSpec], nodes: Collection[Node]) 
         if spec.task.driver_options.get("network") == "host":
             yield f"{warning}, because its containers use the host's network"
         elif names := sorted(each.name for each in eligible):
-            where = names[0] + (f" and {len(names) - 1} more" if names[1:] else "")
+            where = format_names(names, limit=1, separator=" ")
             yield f"{warning} on nodes without a firewall for task ports ({where}); run `supervisor doctor` there"
 
 
