@@ -30,6 +30,7 @@ from swarmbus.kit.model.syntax.image_names import find_image_stack, format_image
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_until_readable
 
 UNPACK_FACTOR: Final = 3
 """An engine needs about this many times the size of an image's blobs to pull it."""
@@ -161,7 +162,7 @@ class ImageStores:
                 with socket.socket(socket.AF_UNIX) as listener:
                     self._listen(listener)
                     while True:
-                        await _wait_until_readable(listener)
+                        await wait_until_readable(listener)
                         with suppress(BlockingIOError), listener.accept()[0] as connection:
                             await self._handle_request(connection)
             except OSError as error:
@@ -288,13 +289,3 @@ class ImageStores:
         retained = current.union(map(get_store_key, listed.rollback[:previous_count]))
         older = ((get_store_key(image), image) for image in reversed(listed.rollback[previous_count:]))
         return _Needs(listed, current, retained, {key: image for key, image in older if key not in retained})
-
-
-async def _wait_until_readable(listener: socket.socket) -> None:
-    """Unlike ``sock_accept``, this leaks no connection if it is canceled."""
-    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(listener, is_readable.set)
-    try:
-        await is_readable.wait()
-    finally:
-        loop.remove_reader(listener)

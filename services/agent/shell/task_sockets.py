@@ -34,6 +34,7 @@ from swarmbus.kit.model.workloads.leases import (
     has_lease,
 )
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_until_readable
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 CONNECTIONS_MAX: Final = 16
@@ -132,13 +133,7 @@ class TaskSocketServer:
                     )
 
     async def _accept(self) -> socket.socket:
-        """Wait for a connection. Unlike ``sock_accept``, this doesn't leak one if it is canceled."""
-        loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
-        loop.add_reader(self._listener, is_readable.set)
-        try:
-            await is_readable.wait()
-        finally:
-            loop.remove_reader(self._listener)
+        await wait_until_readable(self._listener)
         return self._listener.accept()[0]
 
     async def _serve_connection(self, connection: socket.socket) -> None:

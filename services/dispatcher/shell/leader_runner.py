@@ -19,7 +19,7 @@ from swarmbus.kit.errors import Internal, SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource, Service
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.transaction import Op
 from swarmbus.kit.store.replica import ChangeBatch
@@ -100,9 +100,7 @@ class LeaderRunner[EventT](Controller, ABC):
                     with suppress(SwarmError):
                         await self._reconcile(running, owner)
                         has_more = await self._remove_unused()
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(RETRY_S if has_more else None):
-                            await self._changed.wait()
+                    await wait_at_most(RETRY_S if has_more else None, self._changed)
         finally:
             self._logs.clear()
 
@@ -134,9 +132,7 @@ class LeaderRunner[EventT](Controller, ABC):
         if log is None:
             return "", ()
         if is_active and not log.read(cursor)[1]:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(FOLLOW_S, (remaining_s or FOLLOW_S) / 2)):
-                    await log.changed.wait()
+            await wait_at_most(min(FOLLOW_S, (remaining_s or FOLLOW_S) / 2), log.changed)
         return log.read(cursor)
 
     def _connect(self, user_key: bytes, output: ProgressReporter) -> AbstractAsyncContextManager[Context]:

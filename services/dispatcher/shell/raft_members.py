@@ -6,7 +6,6 @@ completes the removal.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 
 from swarmbus.dispatcher.core.orchestrator.roles import NodeRoleLoop
@@ -15,7 +14,7 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import store
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
 from swarmbus.kit.state.view import StoreView
 
 RETRY_S = 1.0
@@ -54,11 +53,7 @@ class RaftMemberRemover:
                 for node, number in leaving.items():
                     if await self._remove_member(node):
                         self._on_left(self._roles.confirm_raft_removal(node, number))
-                try:
-                    async with asyncio.timeout(RETRY_S if leaving else None):
-                        await self._changes.wait()
-                except TimeoutError:
-                    continue
+                await wait_at_most(RETRY_S if leaving else None, self._changes)
         finally:
             await self._connection.close()
 

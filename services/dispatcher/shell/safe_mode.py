@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 
 from swarmbus.dispatcher.core.safe_mode import (
     SafeModeStatus,
@@ -18,7 +17,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
 from swarmbus.kit.state.view import get_node_name
 from swarmbus.kit.store.client import StoreClient
 from swarmbus.kit.store.replica import ChangeBatch, StoreReplica
@@ -105,9 +104,7 @@ class SafeMode:
                 if self._remaining_s() <= 0:
                     self._log.info("dispatcher left safe mode")
                     return
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(min(RETRY_S, self._remaining_s())):
-                        await changes.wait()
+                await wait_at_most(min(RETRY_S, self._remaining_s()), changes)
         finally:
             self.is_leading = False
 

@@ -11,6 +11,7 @@ from weakref import WeakValueDictionary
 
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import Details, ResourceExhausted, SwarmError
+from swarmbus.kit.runtime.notifier import wait_at_most
 
 BACKPRESSURE_TIMEOUT_S = 5.0
 CATCH_UP_S = 0.1
@@ -50,13 +51,10 @@ async def wait_for_buffer_space(has_space: asyncio.Event, context: Context, retr
     Raises ResourceExhausted on timeout, and the sender then retries.
     """
     timeout_s = min(BACKPRESSURE_TIMEOUT_S, (context.remaining_s or BACKPRESSURE_TIMEOUT_S * 2) / 2)
-    try:
-        async with asyncio.timeout(timeout_s):
-            await has_space.wait()
-    except TimeoutError:
+    if not await wait_at_most(timeout_s, has_space):
         raise ResourceExhausted(
             "the stream's buffer is full because the reader is too slow: retry the request", Details(retry_ms=retry_ms)
-        ) from None
+        )
 
 
 class StreamSignalGroup:

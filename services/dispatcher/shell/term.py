@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import gc
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 
 from swarmbus.dispatcher.config import DispatcherSettings
@@ -69,6 +69,7 @@ from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_text import format_reason
 from swarmbus.kit.runtime.drivers.volume_driver import VolumeDriverRegistry
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.runtime.telemetry.metrics import STORE_DROPPED
 from swarmbus.kit.state.tables import Table
@@ -422,9 +423,7 @@ class LeaderTerm:
                     self._tasks.spawn(f"proposal-{proposal.number}", self._propose(proposal))
                 await asyncio.sleep(0)
                 continue
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._compute_sleep_time(due, now, max(delay_s, 0.0), loop.time())):
-                    await self._wake.wait()
+            await wait_at_most(self._compute_sleep_time(due, now, max(delay_s, 0.0), loop.time()), self._wake)
 
     def _compute_sleep_time(self, due: float | None, now: float, delay_s: float, loop_now: float) -> float:
         """Return the time to sleep, unless input arrives first."""

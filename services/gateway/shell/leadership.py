@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable
 
@@ -13,7 +12,7 @@ from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import ManagerPeer
-from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
 
 
 class RaftLeaderTracker:
@@ -42,12 +41,7 @@ class RaftLeaderTracker:
 
     async def wait_for_change(self, timeout_s: float) -> bool:
         """Wait up to ``timeout_s`` for a new Raft status. Return whether one arrived."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                await self._changes.wait()
-        except TimeoutError:
-            return False
-        return True
+        return await wait_at_most(timeout_s, self._changes)
 
     @property
     def leader(self) -> NodeId | None:

@@ -13,7 +13,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -28,6 +27,7 @@ from swarmbus.kit.model.security.certificates import encode_private_key_pem, enc
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 
 RENEW_AT = 0.5
 """The fraction of a certificate's lifetime after which it is renewed."""
@@ -69,9 +69,9 @@ class MeshCertificate:
                 await back_off.wait()
                 continue
             back_off.reset()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(RENEW_INTERVAL_MIN_S, min(RENEW_INTERVAL_MAX_S, lifetime_s * RENEW_AT))):
-                    await self._renewal_requested.wait()
+            await wait_at_most(
+                max(RENEW_INTERVAL_MIN_S, min(RENEW_INTERVAL_MAX_S, lifetime_s * RENEW_AT)), self._renewal_requested
+            )
 
     async def _obtain_and_install(self, link: ManagerLink) -> float:
         """Obtain and install a new certificate. Return its remaining lifetime in seconds."""

@@ -21,6 +21,7 @@ from swarmbus.kit.messages.routes import Route
 from swarmbus.kit.runtime.host import system_commands
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
 
 REFRESH_S = 5.0
@@ -91,10 +92,7 @@ class NftablesDataPlane:
 
     async def _reconcile_loop(self) -> None:
         while True:
-            try:
-                async with asyncio.timeout(REFRESH_S if self._listing or self.failure else None):
-                    await self._changed.wait()
-            except TimeoutError:
+            if not await wait_at_most(REFRESH_S if self._listing or self.failure else None, self._changed):
                 await self._verify_and_restore_rules()
                 continue
             self._changed.clear()

@@ -28,6 +28,7 @@ from swarmbus.kit.messages.routes import REPORT, REPORT_INTERVAL_S, WAKE, WakeSe
 from swarmbus.kit.messages.service_load import ROWS_MAX
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 
 COLLECT_TIMEOUT_S = 1.0
 
@@ -70,10 +71,7 @@ class TrafficCollector:
                 self._remove_retired_worker(channel)
         if self._awaited:
             self._is_complete.clear()
-            try:
-                async with asyncio.timeout(COLLECT_TIMEOUT_S):
-                    await self._is_complete.wait()
-            except TimeoutError:
+            if not await wait_at_most(COLLECT_TIMEOUT_S, self._is_complete):
                 return None
         replies, self._replies = self._replies, []
         return replies

@@ -29,7 +29,7 @@ from swarmbus.kit.model.security.users import (
 )
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.notifier import ChangeNotifier
+from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
 from swarmbus.kit.state.tables import Table, decode_object
 from swarmbus.kit.state.transaction import Action, StoredObjectChange
 
@@ -93,9 +93,7 @@ class UserAccountCache:
             recheck_streams()
             ends = (*(each.ends_at for each in current.values()), *(each.ends_at for each in self.sessions.values()))
             next_end_s = min((at - now for at in ends if at > now), default=REFRESH_S)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(next_end_s, REFRESH_S)):
-                    await self._changes.wait()
+            await wait_at_most(min(next_end_s, REFRESH_S), self._changes)
 
     def _index(self, records: Sequence[User | SignIns]) -> None:
         """Index users by public key and by the digests of their token and sessions.

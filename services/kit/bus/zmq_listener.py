@@ -67,6 +67,7 @@ from swarmbus.kit.messages.method import USER
 from swarmbus.kit.model.text import format_address
 from swarmbus.kit.runtime.host.processes import raise_descriptor_limit
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.wire import frames
 
 CLOSE_DELAY_S = 0.1
@@ -129,9 +130,7 @@ class RouterSocket(ABC):
     async def _unbind(self) -> None:
         """Close all connections and the socket, and wait until the address is free."""
         self._socket.unbind(self._get_bound_endpoint())
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ADDRESS_FREE_WITHIN_S):
-                await self._unbound.wait()
+        await wait_at_most(ADDRESS_FREE_WITHIN_S, self._unbound)
         self._release_resources()
 
     def _release_resources(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import suppress
 
 
@@ -29,8 +30,20 @@ class ChangeNotifier:
                 self._waiting.remove(announced)
 
 
-async def wait_at_most(timeout_s: float | None, event: asyncio.Event | ChangeNotifier) -> None:
-    """Wait for an event, but return when the timeout expires. None means no timeout."""
+async def wait_at_most(timeout_s: float | None, event: asyncio.Event | ChangeNotifier) -> bool:
+    """Wait for an event, and return whether it came before the timeout. None means no timeout."""
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
+            return True
+    return False
+
+
+async def wait_until_readable(listener: socket.socket) -> None:
+    """Wait for a connection to accept. Unlike ``sock_accept``, this leaks none if it is canceled."""
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(listener, is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(listener)

@@ -19,6 +19,7 @@ from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
+from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.supervisor.core.renewal import CertificateRenewalSchedule, CurrentCertificate
 from swarmbus.supervisor.shell.enrollment import NodeEnrollment
 from swarmbus.supervisor.shell.node_facts import NodeFacts
@@ -72,7 +73,7 @@ class CertificateRenewer:
             identity, facts = self._facts.identity, self._facts.latest_facts
             current = None if identity is None else (identity.certificate, facts.remote_addr)
             if identity is None or current == reported:
-                await self._wait_for_change_or_timeout(RECHECK_S)
+                await wait_at_most(RECHECK_S, self._facts.changes)
                 continue
             try:
                 await self._enrollment.report_installed_certificate(
@@ -106,16 +107,9 @@ class CertificateRenewer:
         while True:
             due_in_s = self._renewal.seconds_until_due(self._clock.wall())
             if due_in_s != 0:
-                await self._wait_for_change_or_timeout(RECHECK_S if due_in_s is None else min(due_in_s, RECHECK_S))
+                await wait_at_most(RECHECK_S if due_in_s is None else min(due_in_s, RECHECK_S), self._facts.changes)
                 continue
             await self._renew()
-
-    async def _wait_for_change_or_timeout(self, seconds: float) -> None:
-        try:
-            async with asyncio.timeout(seconds):
-                await self._facts.changes.wait()
-        except TimeoutError:
-            return
 
     async def _renew(self) -> None:
         facts, identity = self._facts.latest_facts, self._facts.identity

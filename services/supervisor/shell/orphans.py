@@ -6,7 +6,6 @@ long as any of them is alive, even one that hasn't connected to the supervisor y
 
 from __future__ import annotations
 
-import asyncio
 import fcntl
 import os
 import signal
@@ -14,7 +13,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.processes import find_pids_with_open_files
+from swarmbus.kit.runtime.polling import Poll
 
 ORPHAN_EXIT_TIMEOUT_S = 15.0
 """How long to wait for the children of an earlier supervisor to exit. It is longer than their own shutdown timeout.
@@ -58,10 +59,9 @@ class ChildProcessFileLock:
             self.descriptor = -1
 
     async def _acquire_within(self, time_s: float) -> bool:
-        for _ in range(1 + round(time_s / _POLL_INTERVAL_S)):
+        async for _ in Poll(SystemClock(), time_s, _POLL_INTERVAL_S):
             if not self._is_held_by_other_process():
                 return True
-            await asyncio.sleep(_POLL_INTERVAL_S)
         return False
 
     def _is_held_by_other_process(self) -> bool:

@@ -47,7 +47,7 @@ def test_resumed_upgrade_rejects_copy_when_original_has_run_since(is_stopped_aga
 
 
 def test_volume_cannot_be_locked_until_its_server_releases_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(volume, "_LOCK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(volume, "_LOCK_TIMEOUT_S", 0.0)
     with ExitStack() as server:
         server.callback(os.close, volume.lock_volume(tmp_path))
         for mode in (fcntl.LOCK_EX, fcntl.LOCK_SH):

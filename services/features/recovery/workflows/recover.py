@@ -74,6 +74,7 @@ from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.stored.kinds import Journal, OperationKind
@@ -260,11 +261,10 @@ class _Recovery:
     async def _fetch_usage(self, node_ids: set[NodeId]) -> Sequence[NodeUsage]:
         """Wait for the disk usage of the nodes, which a new node or a new leader has only after a heartbeat."""
         usage: Sequence[NodeUsage] = ()
-        for _ in range(USAGE_WAIT_S):
+        async for _ in Poll(self._context.clock, USAGE_WAIT_S, interval_s=1):
             usage = await self._client.nodes.list_usage()
             if node_ids <= {each.node_id for each in usage if each.disks}:
                 return usage
-            await asyncio.sleep(1)
         self._journal.warn("a node did not report its disk usage, so its free space was not checked")
         return usage
 

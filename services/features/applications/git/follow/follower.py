@@ -7,7 +7,6 @@ import os
 import sys
 import tempfile
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from subprocess import PIPE, STDOUT
 from typing import Final
@@ -22,6 +21,7 @@ from swarmbus.features.applications.git.follow.webhook import WebhookReceiver
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.host.process_groups import kill_process_group
+from swarmbus.kit.runtime.notifier import wait_at_most
 
 POLL_S: Final = 30.0
 POLL_GAP_S: Final = 1.0
@@ -129,6 +129,5 @@ class Follower:
 
 
 async def _wait(event: asyncio.Event, timeout_s: float) -> None:
-    with suppress(TimeoutError):
-        await asyncio.wait_for(event.wait(), timeout_s)
+    await wait_at_most(timeout_s, event)
     event.clear()

@@ -6,7 +6,6 @@ import ctypes
 import os
 import signal
 import subprocess
-import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -14,10 +13,11 @@ from typing import Final
 from swarmbus.features.databases.programs.server.postgres_process import is_accepting_connections
 from swarmbus.features.databases.programs.server.task import START_POLL_INTERVAL_S
 from swarmbus.kit.errors import Unavailable
+from swarmbus.kit.runtime.clock import poll_blocking
 from swarmbus.kit.runtime.files import read_text_or_empty
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
-_POLLS_PER_SIGNAL: Final = 100
+_SIGNAL_TIMEOUT_S: Final = 5.0
 
 
 def adopt_orphans() -> None:
@@ -63,9 +63,8 @@ def signal_postgres(data: Path, number: signal.Signals) -> bool:
 def abort_postgres(data: Path) -> None:
     """Stop PostgreSQL without a checkpoint, and remove its lock file. Raises Unavailable."""
     for number in (signal.SIGQUIT, signal.SIGKILL):
-        for _ in range(_POLLS_PER_SIGNAL):
+        for _ in poll_blocking(_SIGNAL_TIMEOUT_S, START_POLL_INTERVAL_S):
             if not signal_postgres(data, number):
                 (data / "postmaster.pid").unlink(missing_ok=True)
                 return
-            time.sleep(START_POLL_INTERVAL_S)  # noqa: TID251 - polls another process
     raise Unavailable(f"failed to stop the PostgreSQL processes that use {data}")

@@ -13,7 +13,6 @@ import fcntl
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -25,10 +24,11 @@ from swarmbus.features.databases.records import Origin
 from swarmbus.features.databases.task_contract import ORIGIN_VARIABLE
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unavailable
 from swarmbus.kit.model.syntax.value_parsing import format_size
+from swarmbus.kit.runtime.clock import poll_blocking
 from swarmbus.kit.runtime.files import sync_directory, sync_file_system
 
 STAGING_PREFIX: Final = "staging-"
-_LOCK_ATTEMPTS: Final = 50
+_LOCK_TIMEOUT_S: Final = 5.0
 _LOCK_INTERVAL_S: Final = 0.1
 
 
@@ -36,11 +36,10 @@ def lock_volume(volume: Path, mode: int = fcntl.LOCK_EX) -> int:
     """Lock a volume, which may be read-only, and return the descriptor that holds the lock. Raises Unavailable."""
     descriptor = os.open(volume, os.O_RDONLY | os.O_DIRECTORY)
     # The processes of a killed server take a moment to exit.
-    for _ in range(_LOCK_ATTEMPTS):
+    for _ in poll_blocking(_LOCK_TIMEOUT_S, _LOCK_INTERVAL_S):
         with suppress(BlockingIOError):
             fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
             return descriptor
-        time.sleep(_LOCK_INTERVAL_S)  # noqa: TID251 - polls the lock
     os.close(descriptor)
     raise Unavailable(f"another server is still using the volume at {volume}; stop that server first")
 
