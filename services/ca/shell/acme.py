@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
 from swarmbus.ca.core.order_steps import AcmeChallenge, OrderStatus, base64url_encode
 from swarmbus.ca.shell.crypto import load_signing_key
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.http_client import BadResponse, HttpResponse, send_request
@@ -270,10 +271,7 @@ def _require_location_header(response: HttpResponse) -> str:
 
 
 def _decode_response[ResponseT: Value](response: HttpResponse, kind: type[ResponseT]) -> ResponseT:
-    try:
-        return msgspec.json.decode(response.body, type=kind)
-    except msgspec.DecodeError as error:
-        raise AcmeUnavailable(f"the certificate authority's response is not valid ACME: {error}") from None
+    return decode_json(response.body, kind, AcmeUnavailable, "the certificate authority's response is not valid ACME")
 
 
 def _format_challenge_errors(authorization: _Authorization) -> Iterable[str]:

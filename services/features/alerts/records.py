@@ -20,6 +20,7 @@ from msgspec import field
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.status.issues import Issue
+from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.kit.model.value import Value
 
 ALERT_KIND: Final = "swarmbus-alert"
@@ -113,11 +114,8 @@ def decode_alert(spec: ResourceSpec) -> Alert | None:
     """Decode an alert from a resource. Return None if it isn't an alert, or if this release can't decode it."""
     if spec.kind != ALERT_KIND:
         return None
-    try:
-        alert = msgspec.json.decode(spec.payload, type=Alert)
-    except msgspec.DecodeError:
-        return None
-    return alert if spec.annotations.name == alert_resource_name(alert.name) else None
+    alert = decode_json_or_none(spec.payload, Alert)
+    return alert if alert is not None and spec.annotations.name == alert_resource_name(alert.name) else None
 
 
 def is_valid_receiver_address(address: str) -> bool:

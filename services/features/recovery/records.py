@@ -18,6 +18,7 @@ from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.objects import Extension, Object, Resource, Secret, Service
 from swarmbus.kit.model.specs import Annotations
+from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.kit.model.value import Value
 
 RECOVERY_KIND: Final = "swarmbus-recovery"
@@ -128,10 +129,7 @@ def decode_record[RecordT: (Settings, Status)](obj: Object | None, kind: type[Re
     """Return the record that an object stores, or None if it is another object or can't be decoded."""
     if not isinstance(obj, Resource) or (obj.spec.kind, obj.name) != (RECOVERY_KIND, _NAMES[kind]):
         return None
-    try:
-        return msgspec.json.decode(obj.spec.payload, type=kind)
-    except msgspec.DecodeError:
-        return None
+    return decode_json_or_none(obj.spec.payload, kind)
 
 
 def format_credential_secret_name(variable: str) -> str:

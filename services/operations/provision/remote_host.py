@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.kit.runtime.host import apparmor
 from swarmbus.kit.wire.codec import prepare_type
 from swarmbus.operations.provision import remote_install, remote_python
@@ -87,10 +88,12 @@ class RemoteHost:
     def _decode_response[ResponseT](
         self, verb: str, response_type: type[ResponseT], done: subprocess.CompletedProcess[bytes]
     ) -> ResponseT:
-        try:
-            return msgspec.json.decode(self._read_response(done), type=prepare_type(response_type))
-        except msgspec.DecodeError as error:
-            raise FailedPrecondition(f"{self}: the response to the {verb} step is invalid: {error}") from None
+        return decode_json(
+            self._read_response(done),
+            prepare_type(response_type),
+            FailedPrecondition,
+            f"{self}: the response to the {verb} step is invalid",
+        )
 
     def run_shell(self, commands: Sequence[str], archive: bytes = b"") -> str:
         """Run shell commands, which need no Python, and return their response. Raises like ``run_step``."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-import msgspec
-
 from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.formatting.output import replace_control_chars
 from swarmbus.cli.framework.command_context import Context
@@ -24,6 +22,7 @@ from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.rotation import ROTATION, RotationArguments
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model import parsing
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.operations.stored.submission import run_operation
 
 _Cell = str | int | float | list[int] | None
@@ -84,10 +83,12 @@ async def _print_rows(
     output = await lifecycle.run_in_server(
         context, await lifecycle.get_database(context, flags.name), program, *arguments
     )
-    try:
-        rows = msgspec.json.decode(output.decode(errors="replace"), type=list[dict[str, _Cell]])
-    except msgspec.DecodeError as error:
-        raise FailedPrecondition(f"database {flags.name} returned an invalid list of {noun}: {error}") from None
+    rows = decode_json(
+        output.decode(errors="replace"),
+        list[dict[str, _Cell]],
+        FailedPrecondition,
+        f"database {flags.name} returned an invalid list of {noun}",
+    )
     if flags.json:
         context.output.print_line(to_json(rows))
     elif rows:

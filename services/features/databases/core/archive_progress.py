@@ -11,11 +11,10 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
-
 from swarmbus.features.databases.core.archive_coverage import Coverage
 from swarmbus.features.databases.core.task_output import TIME_MAX
 from swarmbus.features.databases.task_contract import Period
+from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.kit.model.value import Value
 
 PROGRESS_FILE: Final = "progress.json"
@@ -74,9 +73,7 @@ def describe_progress(coverage: Coverage, run: IdleRun | None, archived: Heartbe
 
 def decode_progress(data: bytes) -> ArchiveProgress | None:
     """Return None for a malformed file. An operator's task can have written anything."""
-    try:
-        progress = msgspec.json.decode(data, type=ArchiveProgress)
-    except msgspec.DecodeError, UnicodeError, RecursionError:
+    if (progress := decode_json_or_none(data, ArchiveProgress)) is None:
         return None
     has_valid_periods = all(0 < each.start <= each.end < TIME_MAX for each in progress.periods)
     return progress if has_valid_periods and 0 <= progress.as_of < TIME_MAX else None

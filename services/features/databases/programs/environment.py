@@ -5,9 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-import msgspec
-
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 
 
 def get_variable(name: str) -> str:
@@ -17,10 +16,7 @@ def get_variable(name: str) -> str:
 
 
 def decode_variable[T](name: str, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(get_variable(name), type=kind)
-    except msgspec.DecodeError as error:
-        raise InvalidArgument(f"${name} is invalid: {error}") from None
+    return decode_json(get_variable(name), kind, InvalidArgument, f"${name} is invalid")
 
 
 def get_runtime(name: str) -> Path:

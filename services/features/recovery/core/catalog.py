@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 
@@ -84,18 +85,12 @@ def verify_record[RecordT: SignedRecord](kind: type[RecordT], signed: bytes, mas
     signature, content = signed[:_SIGNATURE_BYTES], signed[_SIGNATURE_BYTES:]
     if not hmac.compare_digest(signature, _compute_signature(content, master_key)):
         return None
-    try:
-        return msgspec.json.decode(content, type=kind)
-    except msgspec.DecodeError:
-        return None
+    return decode_json_or_none(content, kind)
 
 
 def decode_unverified_entry(signed: bytes) -> CatalogEntry | None:
     """Decode a catalog entry without the master key. The result can justify a rejection, but never a selection."""
-    try:
-        return msgspec.json.decode(signed[_SIGNATURE_BYTES:], type=CatalogEntry)
-    except msgspec.DecodeError:
-        return None
+    return decode_json_or_none(signed[_SIGNATURE_BYTES:], CatalogEntry)
 
 
 def _compute_signature(content: bytes, master_key: str) -> bytes:

@@ -18,6 +18,7 @@ from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Object, Resource, Service
 from swarmbus.kit.model.specs import Annotations
+from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
@@ -159,10 +160,7 @@ def encode_progress(progress: Progress) -> ResourceSpec:
 def decode_progress(resource: Resource) -> Progress | None:
     if (resource.spec.kind, resource.name) != (RECOVERY_KIND, PROGRESS_NAME):
         return None
-    try:
-        return msgspec.json.decode(resource.spec.payload, type=Progress)
-    except msgspec.DecodeError:
-        return None
+    return decode_json_or_none(resource.spec.payload, Progress)
 
 
 def check_same_recovery(progress: Progress, request: RecoveryRequest) -> None:

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmbus.client.build import service_spec
@@ -27,6 +26,7 @@ from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.operations.context import Context
 from swarmbus.operations.system_services import with_secrets
 from swarmbus.operations.temporary_tasks import open_temporary_task
@@ -108,10 +108,9 @@ class SourceReader:
     async def __call__(self, source: RecoverySource, repository: str) -> Listing:
         async with self._slots:
             output = await self._run((*INSPECT_REPOSITORY, repository, source.destination.to))
-        try:
-            return msgspec.json.decode(output, type=Listing)
-        except msgspec.DecodeError as error:
-            raise FailedPrecondition(f"cannot list the backups in {repository}: invalid output: {error}") from None
+        return decode_json(
+            output, Listing, FailedPrecondition, f"cannot list the backups in {repository}: invalid output"
+        )
 
     async def read_file(self, source: RecoverySource, repository: str, snapshot_id: str, path: str) -> bytes:
         """Return a file of a snapshot. Raises DataLoss only if that fails twice while the repository is readable."""

@@ -9,11 +9,10 @@ Invariants:
 
 from __future__ import annotations
 
-import msgspec
-
 from swarmbus.kit.model.extensions import SIGN_INS_KIND
 from swarmbus.kit.model.objects import Object, Resource
 from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.kit.model.value import Value
 
 CODE_PREFIX = "SWMLNK-"
@@ -110,8 +109,5 @@ def decode_sign_ins(resource: Resource) -> SignIns | None:
     """Decode a user's record. Return None for any other resource, or if this release can't decode it."""
     if not is_sign_ins_resource(resource):
         return None
-    try:
-        record = msgspec.json.decode(resource.spec.payload, type=SignIns)
-    except msgspec.DecodeError:
-        return None
-    return record if resource.id == f"{SIGN_INS_KIND}:{record.user}" else None
+    record = decode_json_or_none(resource.spec.payload, SignIns)
+    return record if record is not None and resource.id == f"{SIGN_INS_KIND}:{record.user}" else None

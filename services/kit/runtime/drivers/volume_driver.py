@@ -13,6 +13,7 @@ import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.storage.volumes import AccessMode, CapacityRange, Topology, TopologyRequirement
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.drivers import driver_executable
 
@@ -90,10 +91,9 @@ class VolumeDriver:
         self, step: str, payload: bytes, kind: type[ResponseT]
     ) -> ResponseT:
         output = await driver_executable.run_driver_step(self._program, step, payload, self._step_s)
-        try:
-            return msgspec.json.decode(output.strip() or b"{}", type=kind)
-        except msgspec.MsgspecError as error:
-            raise FailedPrecondition(f"{self._program.name} returned an invalid response: {error}") from error
+        return decode_json(
+            output.strip() or b"{}", kind, FailedPrecondition, f"{self._program.name} returned an invalid response"
+        )
 
 
 class VolumeDriverRegistry:

@@ -13,8 +13,6 @@ import select
 from contextlib import suppress
 from typing import Final, Self
 
-import msgspec
-
 from swarmbus.features.databases.core.archive_manifest import Ancestor
 from swarmbus.features.databases.core.archive_progress import Heartbeat
 from swarmbus.features.databases.core.archive_timelines import RECEIVER_NAME, Source, parse_timeline_history
@@ -22,6 +20,7 @@ from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.records import ARCHIVE_SLOT, ARCHIVER_ROLE
 from swarmbus.features.databases.task_contract import FORMER_GENERATION_SETTING, ArchiverSettings
 from swarmbus.kit.errors import Unavailable
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.kit.model.value import Value
 
 KEEPALIVES: Final = "keepalives_idle=30 keepalives_interval=10"
@@ -95,10 +94,7 @@ class ServerSession:
             if not (chunk := os.read(process.stdout.fileno(), 4096)):
                 raise Unavailable(self._psql.describe_failure())
             line += chunk
-        try:
-            return msgspec.json.decode(line, type=row)
-        except msgspec.DecodeError as error:
-            raise Unavailable(f"unexpected response from the server: {error}") from None
+        return decode_json(line, row, Unavailable, "unexpected response from the server")
 
     def read_state(self) -> ServerState:
         """Fails on a standby."""

@@ -25,6 +25,7 @@ from swarmbus.features.databases.task_contract import (
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.previous_release.database_servers import describe_outdated_server
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
@@ -53,10 +54,7 @@ class TaskConfiguration(NamedTuple):
 
 def read_configuration(task: ServerTask) -> TaskConfiguration:
     text = read_text_or_empty(task.run_directory / _CONFIGURATION_FILE) or os.environ.get(CONFIGURATION_VARIABLE)
-    try:
-        configuration = msgspec.json.decode(text or "{}", type=Configuration)
-    except msgspec.DecodeError as error:
-        raise InvalidArgument(f"${CONFIGURATION_VARIABLE} is invalid: {error}") from None
+    configuration = decode_json(text or "{}", Configuration, InvalidArgument, f"${CONFIGURATION_VARIABLE} is invalid")
     password = read_text_or_empty(task.run_directory / APP_PASSWORD_FILE) or read_password(APP_PASSWORD_FILE)
     return TaskConfiguration(configuration, password, read_text_or_empty(task.run_directory / _NEXT_PASSWORD_FILE))
 

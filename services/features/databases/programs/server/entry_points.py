@@ -35,6 +35,7 @@ from swarmbus.features.databases.programs.stop_signals import Stopped, raise_on_
 from swarmbus.features.databases.records import APP_DATABASE, APP_ROLE, Engine
 from swarmbus.features.databases.task_contract import ConfigurationChange, DumpFormat, ImportOptions
 from swarmbus.kit.errors import Cancelled, InvalidArgument, NotFound, SwarmError, Unavailable, reject
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.kit.runtime.files import read_text_or_empty
 
 
@@ -87,10 +88,7 @@ def run_configure(arguments: Sequence[str]) -> int:
     _check_argument_count(arguments, 0)
     task = ServerTask()
     task.require_ready()
-    try:
-        change = msgspec.json.decode(sys.stdin.buffer.read(), type=ConfigurationChange)
-    except msgspec.DecodeError as error:
-        raise InvalidArgument(f"the configuration is invalid: {error}") from None
+    change = decode_json(sys.stdin.buffer.read(), ConfigurationChange, InvalidArgument, "the configuration is invalid")
     engine, wanted = task.settings.engine, change.configuration
     reject((*find_setting_problems(engine, wanted.settings), *find_role_problems(engine, wanted.roles)))
     configure = postgres_admin.configure if engine is Engine.POSTGRES else valkey.configure
@@ -168,10 +166,9 @@ def run_import(arguments: Sequence[str]) -> int:
 
     _check_argument_count(arguments, 2)
     task = _open_ready_task(Engine.POSTGRES)
-    try:
-        options = msgspec.json.decode("".join(arguments[1:]) or "{}", type=ImportOptions)
-    except msgspec.DecodeError as error:
-        raise InvalidArgument(f"the options of the import are invalid: {error}") from None
+    options = decode_json(
+        "".join(arguments[1:]) or "{}", ImportOptions, InvalidArgument, "the options of the import are invalid"
+    )
     try:
         raise_on_stop_signals()
         result = import_database(task, arguments[0] if arguments else "", options)

@@ -12,8 +12,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import IO, Final, NamedTuple, NoReturn, cast
 
-import msgspec
-
 from swarmbus.features.databases.core.dump_script import HEADER, DumpScript, TableName
 from swarmbus.features.databases.core.import_source import URL_PREFIXES, SourceCatalog, parse_source_url
 from swarmbus.features.databases.programs.server.connection import quote_name
@@ -21,6 +19,7 @@ from swarmbus.features.databases.programs.server.task import ServerTask, build_e
 from swarmbus.features.databases.programs.server.volume import require_free_space
 from swarmbus.features.databases.programs.stop_signals import allow_interrupted_waits
 from swarmbus.kit.errors import InvalidArgument, Unavailable
+from swarmbus.kit.model.syntax.json_decoding import decode_json
 
 TABLES: Final = """
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
@@ -131,10 +130,7 @@ class _Tool:
             with suppress(BrokenPipeError):
                 self.input.close()
             self.raise_failure()
-        try:
-            return msgspec.json.decode(line, type=kind)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise Unavailable(f"cannot read the source's response: {error}") from None
+        return decode_json(line, kind, Unavailable, "cannot read the source's response")
 
     def raise_failure(self) -> NoReturn:
         code = self._process.wait()
