@@ -27,6 +27,9 @@ def download_tool(request: RuntimeRequest, recipe: CondaRecipe, versions: str) -
         return CondaSelection(recipe, (versions,), get_host_platform()).install(request).prefix
     except Unavailable as cause:
         reason = f"{recipe.title} is not installed, and cannot be downloaded"
-        error = UnsuitableHost(f"{reason}: {cause}", reason=reason, is_temporary=True)
-        error.add_note(f"on this computer, allow connections to {CHANNEL}, or install {recipe.title} in /usr/local/bin")
-        raise error from None
+        raise UnsuitableHost(
+            f"{reason}: {cause}",
+            reason=reason,
+            is_temporary=True,
+            hint=f"on this computer, allow connections to {CHANNEL}, or install {recipe.title} in /usr/local/bin",
+        ) from None

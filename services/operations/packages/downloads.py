@@ -108,9 +108,10 @@ async def download_packages(packages: Sequence[LockedPackage], title: str, repor
                 await _download_wheels(wheels, Path(scratch))
         _remove_unused_files()
     except OSError as error:
-        failure = FailedPrecondition(f"cannot store {title} in {get_package_cache()}: {error.strerror or error}")
-        failure.add_note(f"to use another directory, set {CACHE_VARIABLE}")
-        raise failure from error
+        raise FailedPrecondition(
+            f"cannot store {title} in {get_package_cache()}: {error.strerror or error}",
+            hint=f"to use another directory, set {CACHE_VARIABLE}",
+        ) from error
 
 
 class _CondaDownloads:
@@ -233,6 +234,4 @@ def _hash_file(path: Path) -> str:
 
 
 def _build_download_error(subject: str, reason: str, hint: str) -> FailedPrecondition:
-    error = FailedPrecondition(f"cannot download {subject}: {reason}")
-    error.add_note(hint)
-    return error
+    return FailedPrecondition(f"cannot download {subject}: {reason}", hint=hint)

@@ -15,8 +15,8 @@ from swarmbus.kit.runtime.clock import Clock
 class UnsuitableHost(FailedPrecondition):
     """This host can't build for the nodes, because of its platform or a missing tool. A node may be able to."""
 
-    def __init__(self, message: str, *, reason: str = "", is_temporary: bool = False) -> None:
-        super().__init__(message, Details(retry_ms=1000 * is_temporary))
+    def __init__(self, message: str, *, reason: str = "", is_temporary: bool = False, hint: str = "") -> None:
+        super().__init__(message, Details(retry_ms=1000 * is_temporary), hint=hint)
         self.reason = reason or message.partition("\n")[0].removesuffix(":")
         """The cause in one line."""
 
@@ -34,6 +34,7 @@ class RuntimeRequest(Struct, frozen=True, kw_only=True):
 
 
 def build_update_error(runtime: str, cause: object) -> FailedPrecondition:
-    error = FailedPrecondition(f"cannot update {runtime}: {cause}")
-    error.add_note("check your connection; to keep the installed version, deploy without --update-runtimes")
-    return error
+    return FailedPrecondition(
+        f"cannot update {runtime}: {cause}",
+        hint="check your connection; to keep the installed version, deploy without --update-runtimes",
+    )

@@ -79,9 +79,7 @@ async def resolve_packages(
         reason = done.stderr.strip() or f"the solver exited with code {done.returncode}"
         if done.returncode == solver_process.UNSOLVABLE_EXIT_CODE:
             raise NotFound(f"cannot resolve {', '.join(specs)} for {subdirectory} from {CHANNEL}: {reason}")
-    failure = FailedPrecondition(f"cannot read the package index of {channel}: {' '.join(reason.split())}")
-    failure.add_note(CONDA_HINT)
-    raise failure
+    raise FailedPrecondition(f"cannot read the package index of {channel}: {' '.join(reason.split())}", hint=CONDA_HINT)
 
 
 def _describe_host(subdirectory: str, glibc: tuple[int, int]) -> dict[str, str]:

@@ -61,9 +61,10 @@ def run_uv(
     """
     program = find_uv() or DOWNLOADED_UV.get()
     if not program:
-        missing = UnsuitableHost("cannot install Python requirements: uv not found")
-        missing.add_note("install uv, or reinstall swarmbus with its `deploy` extra")
-        raise missing
+        raise UnsuitableHost(
+            "cannot install Python requirements: uv not found",
+            hint="install uv, or reinstall swarmbus with its `deploy` extra",
+        )
     environment = {name: value for name, value in (env or os.environ).items() if name != "VIRTUAL_ENV"} | _ENVIRONMENT
     # In offline mode, drop the --refresh flags, because uv rejects the combination.
     if environment.get("UV_OFFLINE", "0").lower() not in {"", "0", "false"}:

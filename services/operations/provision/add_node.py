@@ -240,9 +240,10 @@ async def verify_connection(name: str, address: str) -> None:
     try:
         await asyncio.to_thread(connect)
     except SwarmError as error:
-        failure = FailedPrecondition(f"the node is running, but swarmctl cannot connect to it: {error}")
-        failure.add_note("the context was not saved; fix the problem and run this command again")
-        raise failure from None
+        raise FailedPrecondition(
+            f"the node is running, but swarmctl cannot connect to it: {error}",
+            hint="the context was not saved; fix the problem and run this command again",
+        ) from None
 
 
 async def wait_for_node(

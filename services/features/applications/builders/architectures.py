@@ -79,9 +79,10 @@ def check_package_support(nodes: Sequence[Node], specs: Sequence[ServiceSpec]) -
     """Raise FailedPrecondition if a task could be assigned to a node that can't run an application's conda packages."""
     unable = (x for x in list_eligible_nodes(nodes, specs) if not has_capability(x, NodeCapability.APP_PACKAGES))
     if names := sorted(node.name for node in unable if _accepts_processes(node)):
-        error = FailedPrecondition(f"cannot deploy conda packages: these nodes have no glibc: {format_names(names)}")
-        error.add_note("exclude these nodes with a placement constraint")
-        raise error
+        raise FailedPrecondition(
+            f"cannot deploy conda packages: these nodes have no glibc: {format_names(names)}",
+            hint="exclude these nodes with a placement constraint",
+        )
 
 
 def _accepts_processes(node: Node) -> bool:

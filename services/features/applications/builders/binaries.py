@@ -80,9 +80,7 @@ def check_binaries(
         if glibc > available > 0:
             problem = f"{path.name} needs glibc 2.{glibc}, but a node has 2.{available}"
             if path.name.removesuffix(f".{architecture}") in started:
-                error = UnsuitableHost(problem)
-                error.add_note(_HINT)
-                raise error
+                raise UnsuitableHost(problem, hint=_HINT)
             yield f"{problem}\n  hint: {_HINT}"
         if libraries and not any("musl" in each for each in libraries):
             yield f"{path.name} needs {', '.join(libraries)} on the nodes"
@@ -93,9 +91,7 @@ def check_native_modules(binaries: Mapping[str, Path], architecture: str) -> Non
     packages = _group_by_package({name: path for name, path in binaries.items() if name.endswith(".node")})
     if missing := ", ".join(sorted(name for name, found in packages.items() if architecture not in found)):
         reason = f"these packages have native code for this computer, but not for Linux on {architecture}: {missing}"
-        error = UnsuitableHost(reason)
-        error.add_note(_HINT)
-        raise error
+        raise UnsuitableHost(reason, hint=_HINT)
 
 
 def _group_by_package(binaries: Mapping[str, Path]) -> dict[str, dict[str, list[Path]]]:

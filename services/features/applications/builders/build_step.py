@@ -97,9 +97,9 @@ def run_build(request: BuildRequest, toolchains: Sequence[Toolchain]) -> Path:
     def build(staging: Path) -> None:
         copy_files(request.directory, sources, staging)
         if hash_files(staging, sources) != source_hash:
-            changed = FailedPrecondition(f"files in {request.directory} changed during the deployment")
-            changed.add_note("run the command again")
-            raise changed
+            raise FailedPrecondition(
+                f"files in {request.directory} changed during the deployment", hint="run the command again"
+            )
         with (
             TemporaryDirectory(prefix="swarmbus-home-", ignore_cleanup_errors=True) as home,
             activate_toolchains(toolchains, staging) as active,
@@ -208,9 +208,10 @@ def _check_for_host_credentials(toolchains: Sequence[Toolchain], directory: Path
         item for each in toolchains for item in select_credentials(each.host_env, each.secrets).items()
     ):
         if found := find_file_with_text(directory, list_built_files(directory), value):
-            error = FailedPrecondition(f"the build wrote the value of your variable {name} to {found}")
-            error.add_note(f"don't copy the whole environment to the output, or unset {name} if no package needs it")
-            raise error
+            raise FailedPrecondition(
+                f"the build wrote the value of your variable {name} to {found}",
+                hint=f"don't copy the whole environment to the output, or unset {name} if no package needs it",
+            )
 
 
 def _preserve_empty_directories(directory: Path) -> None:

@@ -144,7 +144,7 @@ def _resolve(request: BuildRequest, architecture: str, glibc: int) -> Resolution
     try:
         newest = solve("")
     except NotFound as error:
-        failure = FailedPrecondition(str(error))
-        failure.add_note(f"check the names and versions at https://conda-forge.org/packages; {_PROCESS_HINT}")
-        raise failure from None
+        raise FailedPrecondition(
+            str(error), hint=f"check the names and versions at https://conda-forge.org/packages; {_PROCESS_HINT}"
+        ) from None
     return get_or_solve(_format_pins(newest), newest)

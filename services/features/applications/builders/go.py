@@ -97,13 +97,15 @@ def prepare_go(request: BuildRequest) -> Toolchain | None:
 def _check_c_compiler(architectures: list[str]) -> None:
     """Raise UnsuitableHost unless this host can compile C for the nodes."""
     if architectures != [get_host_platform()]:
-        error = UnsuitableHost(f"the module uses cgo, so it must be built on Linux on {' and '.join(architectures)}")
-        error.add_note("run it on nodes of one architecture, and deploy with --build cluster")
-        raise error
+        raise UnsuitableHost(
+            f"the module uses cgo, so it must be built on Linux on {' and '.join(architectures)}",
+            hint="run it on nodes of one architecture, and deploy with --build cluster",
+        )
     if not any(map(shutil.which, ("gcc", "clang"))):
-        error = UnsuitableHost("the module uses cgo, but no C compiler is installed")
-        error.add_note("install gcc on this computer; on Debian or Ubuntu, run `sudo apt install build-essential`")
-        raise error
+        raise UnsuitableHost(
+            "the module uses cgo, but no C compiler is installed",
+            hint="install gcc on this computer; on Debian or Ubuntu, run `sudo apt install build-essential`",
+        )
 
 
 def _select_programs(request: BuildRequest, tokens: Collection[str]) -> list[GoProgram]:
@@ -158,9 +160,10 @@ def _find_newer_toolchain(request: BuildRequest, go: str, current: str, pinned: 
         return selected
     found = re.match(r"go1\.(\d+)(?:\.(\d+))?", current)
     if found is None or int(found[1]) < _SWITCHING_MINOR:
-        error = FailedPrecondition(f"cannot update {name}: it can't download other toolchains")
-        error.add_note("install a current Go from https://go.dev/dl/ and deploy again")
-        raise error
+        raise FailedPrecondition(
+            f"cannot update {name}: it can't download other toolchains",
+            hint="install a current Go from https://go.dev/dl/ and deploy again",
+        )
     try:
         newest = _run_go(request, go, Path("/"), "list", "-m", "-f", "go{{.Version}}", f"go@1.{found[1]}")
         patch = newest.removeprefix(f"go1.{found[1]}.")
@@ -178,6 +181,7 @@ def _read_go_settings(go: str) -> dict[str, str]:
         return {name: str(value) for name, value in json.loads(output).items()}
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         reason = f"`go env` failed: {(getattr(error, 'stderr', b'') or b'').decode(errors='replace').strip() or error}"
-    missing = FailedPrecondition(f"cannot build the programs of {GO_MOD}: {reason}")
-    missing.add_note("install Go from https://go.dev/dl/ on this computer, and deploy again")
-    raise missing
+    raise FailedPrecondition(
+        f"cannot build the programs of {GO_MOD}: {reason}",
+        hint="install Go from https://go.dev/dl/ on this computer, and deploy again",
+    )

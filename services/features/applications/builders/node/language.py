@@ -375,11 +375,9 @@ def _choose_node(request: BuildRequest, package: NodePackage, pinned: str, warni
     except Unavailable as error:
         remedy = f"install Node.js {wanted}".rstrip() + f" and npm on this computer; or, {MIRROR_HINT}"
         if local is None:
-            missing = UnsuitableHost(
-                f"the application needs Node.js, which is not installed: {error}", is_temporary=True
-            )
-            missing.add_note(remedy)
-            raise missing from None
+            raise UnsuitableHost(
+                f"the application needs Node.js, which is not installed: {error}", is_temporary=True, hint=remedy
+            ) from None
         warnings.append(
             f"{source} requires Node.js {wanted}, but {format_version(local.version)} is used instead: {error}; {remedy}"
         )
@@ -470,9 +468,10 @@ def _install_tool(request: BuildRequest, name: str, wanted: str, executables: Pa
         done = run_cancelable(command, f"npm install {wanted}", request.canceled, TIMEOUT_S, cwd=staging, env=variables)
         if done.returncode:
             output = done.stderr.strip()[-_ERROR_CHARACTERS_MAX:]
-            failed = FailedPrecondition(f"cannot install {wanted}: {output or 'npm did not finish'}")
-            failed.add_note(f"check packageManager and engines.{name} in {PACKAGE_JSON}")
-            raise failed
+            raise FailedPrecondition(
+                f"cannot install {wanted}: {output or 'npm did not finish'}",
+                hint=f"check packageManager and engines.{name} in {PACKAGE_JSON}",
+            )
         if name == "bun":
             (staging / "bin").mkdir(exist_ok=True)
             next(staging.glob("lib/node_modules/@oven/*/bin/bun")).replace(staging / "bin/bun")
