@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from swarmbus.client.client import fetch_gateway_status
 from swarmbus.kit.bus.ports import parse_address
 from swarmbus.kit.errors import SwarmError
-from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.firewall.blocked_ports import (
     BlockedPort,
     NodeFirewalls,
@@ -136,7 +135,7 @@ class Reachability:
     async def _find_task_nodes(self, service: Service) -> set[NodeId] | None:
         if not depends_on_task_nodes(service.spec):
             return None
-        tasks = await self._context.client.tasks.list(Filters(service_ids=(service.id,)))
+        tasks = await self._context.list_service_tasks(service)
         return {each.node_id for each in tasks if each.node_id and each.desired_state <= TaskState.RUNNING}
 
     async def _connect_from_outside(self, services: Iterable[Service]) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.client.client import Client
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.spec_edits import replace_task
@@ -72,8 +73,12 @@ async def cancel_moves_and_restores(context: Context, key: VolumeKey) -> None:
         and kind.volume == key
     ]
     for service in previous:
-        with suppress(NotFound):
-            await client.services.remove(service.id)
+        await remove_service_if_exists(client, service)
     for secret_id in sorted({*list_own_secret_ids(service.spec) for service in previous}):
         with suppress(SwarmError):  # Ignore a secret that is already removed or that another service uses.
             await client.secrets.remove(secret_id)
+
+
+async def remove_service_if_exists(client: Client, service: Service) -> None:
+    with suppress(NotFound):
+        await client.services.remove(service.id)

@@ -20,7 +20,7 @@ from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.operations.context import Context, fetch_cluster_time
-from swarmbus.operations.system_services import ONCE, choose_unused_service_name
+from swarmbus.operations.system_services import ONCE, choose_unused_service_name, remove_service_if_exists
 
 LIFETIME_S: Final = 900
 """The task exits after this time if the client can't remove it."""
@@ -72,8 +72,7 @@ async def start_temporary_task(context: Context, spec: ServiceSpec, action: str)
             raise FailedPrecondition(f"cannot {action}: the task of {created.name} has exited")
         yield running[0].id
     finally:
-        with suppress(NotFound):
-            await client.services.remove(created.id)
+        await remove_service_if_exists(client, created)
 
 
 async def remove_volume_readers(context: Context, volume: str) -> None:

@@ -313,7 +313,7 @@ async def _inspect_service(context: Context, flags: argparse.Namespace) -> None:
     service = await context.client.services.get(flags.service)
     if not print_object_details(context, flags, service, lambda: format_service_details(service)):
         return
-    tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
+    tasks = await context.list_service_tasks(service)
     listed = tuple(task for task in tasks if flags.all or task.status.state <= TaskState.RUNNING)
     if listed:
         context.output.print_line()

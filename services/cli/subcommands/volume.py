@@ -81,14 +81,10 @@ class _LocalVolumeListing(NamedTuple):
 
 async def _fetch_local_volumes(context: Context, flags: argparse.Namespace) -> _LocalVolumeListing:
     entries = await context.client.volumes.list_local()
-    nodes = await _fetch_nodes_by_id(context)
+    nodes = await context.fetch_nodes_by_id()
     return _LocalVolumeListing(
         apply_filters(entries, flags.filter, local_volumes.local_volume_filter_keys(nodes)), nodes
     )
-
-
-async def _fetch_nodes_by_id(context: Context) -> Nodes:
-    return {node.id: node for node in await context.list_nodes()}
 
 
 def _print_local_volumes(
@@ -123,7 +119,7 @@ async def _inspect_volume(context: Context, flags: argparse.Namespace) -> None:
             return
     else:
         entries = await _find_local_volumes(context, flags.ref, flags.node)
-    nodes = await _fetch_nodes_by_id(context)
+    nodes = await context.fetch_nodes_by_id()
     is_for_scripts = flags.json or flags.format
     if is_for_scripts and len(entries) > 1:
         locations = " and ".join(get_volume_node_name(entry.volume, nodes) for entry in entries)
@@ -174,7 +170,7 @@ async def _remove_cluster_volume(context: Context, ref: str, *, force: bool) -> 
     except NotFound as error:
         with suppress(SwarmError):
             if local := await _find_local_volumes(context, ref):
-                location = get_volume_node_name(local[0].volume, await _fetch_nodes_by_id(context))
+                location = get_volume_node_name(local[0].volume, await context.fetch_nodes_by_id())
                 error.add_note(f"it is a local volume: run `swarmctl volume rm --node {location} {ref}`")
         raise
     if may_have_original_data(None, volume):
@@ -191,7 +187,7 @@ async def _confirm_removal(context: Context, name: str, node: str) -> LocalVolum
         raise FailedPrecondition(
             f"both a Docker volume and a node volume are named {name!r}: specify docker/{name} or node/{name}"
         )
-    question = format_removal_prompt(entry, await _fetch_nodes_by_id(context), context.clock.wall())
+    question = format_removal_prompt(entry, await context.fetch_nodes_by_id(), context.clock.wall())
     return entry if context.confirm(question, "volume rm", "permanently deletes data") else None
 
 
@@ -204,7 +200,7 @@ async def _confirm_removal(context: Context, name: str, node: str) -> LocalVolum
 )
 async def _pin_volume(context: Context, flags: argparse.Namespace) -> None:
     reply = await context.client.volumes.pin(flags.ref, flags.node, force=flags.force)
-    location = get_volume_node_name(reply.volume, await _fetch_nodes_by_id(context))
+    location = get_volume_node_name(reply.volume, await context.fetch_nodes_by_id())
     context.output.print_line(f"{reply.volume.name} is pinned to {location}: tasks that mount it start there")
     for other in reply.others:
         task = f"{other.service}.{other.slot}" if other.slot else other.service

@@ -355,7 +355,7 @@ async def _open_cluster_store(context: Context) -> _UploadTarget:
 
 async def _list_running_tasks(context: Context, service: Service) -> Sequence[StoreTask]:
     """Return the service's running tasks, excluding those on nodes that are down."""
-    tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
+    tasks = await context.list_service_tasks(service)
     running = (task for task in tasks if is_task_serving(task))
     return [StoreTask(id=task.id, node_id=task.node_id or NodeId("")) for task in running]
 

@@ -96,13 +96,8 @@ async def _finish(context: Context, ticket: str, *, has_died: bool = False) -> B
 def _convert_failure(status: BuildStatus, node: str) -> SwarmError:
     subject = f"the build on {node}" if node else "the build"
     if status.is_temporary:
-        return _with_hint(Unavailable(f"{subject} was interrupted: {status.failure}"), "deploy again")
-    return _with_hint(FailedPrecondition(f"{subject} failed: {status.failure}"), _LOCAL_HINT)
-
-
-def _with_hint(error: SwarmError, hint: str) -> SwarmError:
-    error.add_note(hint)
-    return error
+        return Unavailable(f"{subject} was interrupted: {status.failure}", hint="deploy again")
+    return FailedPrecondition(f"{subject} failed: {status.failure}", hint=_LOCAL_HINT)
 
 
 async def _wait_for_task(context: Context, request: messages.StartBuildRequest) -> BuildStatus:
@@ -115,7 +110,7 @@ async def _wait_for_task(context: Context, request: messages.StartBuildRequest) 
             raise
         if status.unsupported:
             details = Details(retry_ms=RETRY_MS if status.is_temporary else 0)
-            raise _with_hint(NoBuildNode(f"no node can build: {status.unsupported}", details), _LOCAL_HINT)
+            raise NoBuildNode(f"no node can build: {status.unsupported}", details, hint=_LOCAL_HINT)
         if status.failure:
             raise _convert_failure(status, status.node_name)
         if status.task_id is not None:

@@ -45,7 +45,7 @@ from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import warn_about_unreachable_ports
-from swarmbus.operations.system_services import choose_unused_service_name
+from swarmbus.operations.system_services import choose_unused_service_name, remove_service_if_exists
 
 POLL_INTERVAL_S: Final = 0.5
 PAGE_TIMEOUT_S: Final = 15.0
@@ -116,8 +116,7 @@ async def unpublish_dashboard(context: Context) -> tuple[bool, int]:
     services, ended = list_dashboard_services(await client.services.list()), await _end_all_sessions(context)
     if services:
         for service in services:
-            with suppress(NotFound):
-                await client.services.remove(service.id)
+            await remove_service_if_exists(client, service)
         ended += await _end_all_sessions(context)  # Someone may have signed in meanwhile.
     for secret in await client.secrets.list():
         if is_certificate_name(secret.name):

@@ -58,7 +58,7 @@ async def adopt_volume(context: Context, volume: str, name: str, engine: str, st
     # The admin chooses the isolation, because nothing records who has written the data.
     new = replace(new, instance=instance, is_confined=confine, has_network=new.has_network or confine)
     if (existing := await lifecycle.find_database(context, name)) is None:
-        images = await operations.upload_server_image(context, new) | await operations.upload_job_image(context, new)
+        images = await operations.upload_images(context, new)
         await run_operation(context, ADOPTION, Adoption(database=new, images=images))
     elif existing.instance == instance:
         await finish_change(context, await set_stopped(context, name, is_stopped=False))
@@ -144,7 +144,7 @@ async def _check_copy_is_current(context: Context, volume: str) -> None:
     copies = [each.volume for each in await list_volume_copies(context, VolumeKey(engine="", name=volume))]
     if any(each.kept for each in copies):
         return
-    nodes = {each.id: each for each in await context.list_nodes()}
+    nodes = await context.fetch_nodes_by_id()
     records = await context.client.resources.list(Filters(kinds=(RESTORED_HOSTS_KIND,)))
     if hosts := sorted(nodes[each].name or each for each in read_absent_ids(records) if each in nodes):
         reason = "its archive or newer data may be on a host that has not rejoined"

@@ -221,7 +221,7 @@ async def switch_over(context: Context, name: str, node: str | None = None) -> s
         if definitions.has_archiver(database):
             error.add_note(f"to make it highly available, run `swarmctl db update {name} --ha`")
         raise error
-    nodes = {each.id: each for each in await context.list_nodes()}
+    nodes = await context.fetch_nodes_by_id()
     await lifecycle.find_server_task(context, database)
     slot = 0
     if node is not None:

@@ -19,7 +19,6 @@ from swarmbus.features.databases.core.specs import build_configuration
 from swarmbus.features.databases.records import Configuration, Database
 from swarmbus.features.databases.task_contract import PROGRAM, UNRECOVERABLE_EXIT_CODE, ConfigurationChange, Program
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
-from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.previous_release.database_servers import explain_configuration_failure
 from swarmbus.kit.model.states import TaskState
@@ -54,7 +53,7 @@ async def send_configuration(
     """Apply a definition in the running servers, and return their tasks' IDs. Raises FailedPrecondition."""
     configuration, reached = build_configuration(database), set[str]()
     change = ConfigurationChange(configuration=configuration, next_password=next_password, adopted_hash=adopted_hash)
-    up = {each.id for each in await context.list_nodes() if is_node_up(each)}
+    up = await context.fetch_up_node_ids()
     for task in await _list_active_tasks(context.client, database.name):
         if task.status.state is not TaskState.RUNNING or task.node_id not in up:
             continue

@@ -53,7 +53,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.liveness import is_node_up, is_task_serving
+from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.networking.network_drivers import choose_stack_network_driver, is_overlay
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
@@ -142,7 +142,7 @@ async def describe_volume_outage(context: Context, volume: str) -> str:
     copy = next((each for each in copies if each.kept), None)
     if copy is None:
         return f"no node has the volume {volume}"
-    nodes = {each.id: each for each in await context.list_nodes()}
+    nodes = await context.fetch_nodes_by_id()
     if rejoined := list_rejoined_copies(copies, nodes):
         pins = (f"`swarmctl volume pin {volume} {get_volume_node_name(each, nodes)}`" for each in rejoined)
         return (
@@ -557,8 +557,8 @@ async def wait_until_stopped(context: Context, name: str) -> None:
     if (service := await find_service(context.client, name)) is None:
         return
     async for _ in Poll(context.clock, STOP_WAIT_S, POLL_S):
-        up = {each.id for each in await context.list_nodes() if is_node_up(each)}
-        tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
+        up = await context.fetch_up_node_ids()
+        tasks = await context.list_service_tasks(service)
         if all(each.status.state.terminal or each.node_id not in up for each in tasks):
             return
     raise FailedPrecondition(f"service {name} has not stopped: run `swarmctl why {name}`")
@@ -712,7 +712,7 @@ async def find_server_task(context: Context, database: Database) -> Task:
 
 async def list_members(context: Context, database: Database) -> list[Task]:
     """Return the server's healthy tasks on nodes that are up."""
-    up = {each.id for each in await context.list_nodes() if is_node_up(each)}
+    up = await context.fetch_up_node_ids()
     tasks = await context.client.services.tasks(database.name)
     return [x for x in tasks if is_task_serving(x) and x.node_id in up]
 
@@ -749,7 +749,7 @@ async def _find_running_task(context: Context, database: Database, service: Serv
         raise FailedPrecondition(f"database {database.name} is stopped: run `swarmctl db start {database.name}`")
     if service is None:
         raise FailedPrecondition(f"database {database.name} is incomplete: run `swarmctl db update {database.name}`")
-    for task in await context.client.tasks.list(Filters(service_ids=(service.id,))):
+    for task in await context.list_service_tasks(service):
         if is_task_serving(task):
             return task
     raise FailedPrecondition(f"{service.name} is not running: run `swarmctl why {service.name}`")

@@ -52,6 +52,11 @@ async def upload_server_image(context: Context, database: Database, origin: Orig
     return images
 
 
+async def upload_images(context: Context, database: Database) -> Images:
+    """Upload the runtimes of a new database's server and backup job."""
+    return await upload_server_image(context, database) | await upload_job_image(context, database)
+
+
 async def upload_job_image(context: Context, database: Database, *, is_required: bool = True) -> Images:
     """Upload the runtime of a database's backup job, if this user gives it one."""
     is_permanent = not database.is_preview and database.expires_at is None

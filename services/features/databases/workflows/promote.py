@@ -127,9 +127,7 @@ async def choose_retired_name(context: Context, candidate: Database, old: Databa
 
 async def upload_switch_images(context: Context, candidate: Database, old: Database) -> Images:
     serving = replace(old, instance=candidate.instance)
-    images = await operations.upload_server_image(context, serving) | await operations.upload_job_image(
-        context, serving
-    )
+    images = await operations.upload_images(context, serving)
     if old.instance.major_version != serving.instance.major_version:
         images |= await operations.upload_server_image(context, old)
     return images

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from itertools import product
 from typing import Final, NamedTuple
@@ -75,6 +75,7 @@ from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import find_pinned_copy
 from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.stored.kinds import report_warning
+from swarmbus.operations.system_services import remove_service_if_exists
 from swarmbus.operations.temporary_tasks import (
     UnknownCommand,
     open_temporary_task,
@@ -208,8 +209,7 @@ async def apply_backups(context: Context, database: Database, lost: Sequence[Ser
     current = None if remote is None else await _apply_job(context, database, remote, (*known, *lost), image)
     for job in known:
         if current is None or job.id != current.id:
-            with suppress(NotFound):
-                await context.client.services.remove(job.id)
+            await remove_service_if_exists(context.client, job)
 
 
 async def remove_backups(context: Context, name: str) -> None:
@@ -218,8 +218,7 @@ async def remove_backups(context: Context, name: str) -> None:
         if not await context.is_admin():
             report_warning(context, f"the backup job remains: ask an admin to run `swarmctl service rm {job.name}`")
             continue
-        with suppress(NotFound):
-            await context.client.services.remove(job.id)
+        await remove_service_if_exists(context.client, job)
         context.output.print_to_stderr(f"the backups of {name} in {get_job_settings(job.spec).to} are not deleted")
 
 
@@ -258,7 +257,7 @@ async def _wait_for_job(context: Context, database: Database, job: Service | Non
         return
     has_reported = False
     async for _ in Poll(context.clock, BACKUP_WAIT_S, 5 * lifecycle.POLL_S):
-        tasks = await context.client.tasks.list(Filters(service_ids=(job.id,)))
+        tasks = await context.list_service_tasks(job)
         is_due = bool(job.spec.task.force_update) and not tasks
         # A retry waits in the state READY.
         is_running = any(not x.status.state.terminal and x.desired_state is not TaskState.READY for x in tasks)
@@ -597,8 +596,7 @@ async def move_job(context: Context, database: Database, lost_volume: str) -> No
     for job in () if await _is_rehearsal(context) else known:
         if _get_copied_volume(job) == lost_volume != get_backed_up_volume(database):
             await _apply_job(context, database, _read_destination(job), known, job.spec.task.container.image)
-            with suppress(NotFound):
-                await context.client.services.remove(job.id)
+            await remove_service_if_exists(context.client, job)
 
 
 async def cancel_download(context: Context, volume: str) -> None:

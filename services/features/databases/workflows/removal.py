@@ -233,7 +233,7 @@ async def remove_volume(context: Context, name: str) -> None:
     """Delete every copy of a volume that no task uses. A copy on a node that is down is abandoned, with a warning."""
     await remove_volume_readers(context, name)
     key = VolumeKey(engine="", name=name)
-    nodes = {each.id: each for each in await context.list_nodes()}
+    nodes = await context.fetch_nodes_by_id()
     ready = {each.id for each in nodes.values() if is_node_ready(each)}
     # Removing the record of an unreported volume would leave its files on the node.
     async for _ in Poll(context.clock, REPORT_WAIT_S, lifecycle.POLL_S):

@@ -206,7 +206,7 @@ async def _continue_earlier(context: Context, request: RestoreRequest, pending: 
         await removal.remove_database(context, new.name)
         return None
     context.output.print_to_stderr(f"continuing the {pending.operation} that an earlier command started, with its time")
-    images = await operations.upload_server_image(context, new) | await operations.upload_job_image(context, new)
+    images = await operations.upload_images(context, new)
     return await run_operation(context, RESTORE, replace(restore, new=replace(new, is_stopped=False), images=images))
 
 
@@ -214,7 +214,7 @@ async def _submit(
     context: Context, request: RestoreRequest, pending: Unfinished, source: Database | None, found: RestoreSource
 ) -> RestoreResult:
     new, filler = await _plan(context, request, pending, source, found), None
-    images = await operations.upload_server_image(context, new) | await operations.upload_job_image(context, new)
+    images = await operations.upload_images(context, new)
     # A remote copy doesn't record its stack, so with --from, every stack counts as another.
     if found.origin is not None and new.stack and (source is None or source.stack != new.stack):
         filler = await _plan_filler(context, new, confine=found.is_confined)

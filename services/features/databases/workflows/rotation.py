@@ -23,7 +23,6 @@ from swarmbus.features.databases.workflows.configuration import reconfigure, res
 from swarmbus.features.databases.workflows.management import fetch_password, get_role
 from swarmbus.features.databases.workflows.operations import abandon_on_failure
 from swarmbus.kit.errors import FailedPrecondition, reject
-from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.value import Value
@@ -156,7 +155,7 @@ async def _wait_for_services(context: Context, database: Database, timeout_s: fl
     async for _ in Poll(context.clock, timeout_s, _POLL_S):
         server = await client.services.get(name)
         current = rotation.get_password_id(server.spec, name)
-        up = {each.id for each in await context.list_nodes() if is_node_up(each)}
+        up = await context.fetch_up_node_ids()
         # Before a rotation, a restart for an earlier password must have finished.
         waiting = {name} if is_being_updated(server) and not database.next_password_hash else set()
         for each in definitions.list_attached_services(await client.services.list(), database):

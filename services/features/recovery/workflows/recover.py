@@ -78,6 +78,7 @@ from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.stored.kinds import Journal, OperationKind
+from swarmbus.operations.system_services import remove_service_if_exists
 
 TIMEOUT_S: Final = 30 * 86400.0
 CONCURRENT_ITEMS_MAX: Final = 4
@@ -438,8 +439,7 @@ async def _undo(context: Context, request: RecoveryRequest, journal: Journal[Che
     with suppress(NotFound):
         await client.resources.remove(SETTINGS_NAME)
     for service in filter(is_recovery_object, await client.services.list()):
-        with suppress(NotFound):
-            await client.services.remove(service.id)
+        await remove_service_if_exists(client, service)
     for secret in filter(is_recovery_object, await client.secrets.list()):
         with suppress(NotFound):
             await client.secrets.remove(secret.id)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import argparse
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -14,6 +17,9 @@ from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, CHECK_DATABASES, HAS_DUMP
 from swarmbus.kit.model.storage.volume_copies import CACHE, PREFLIGHT, VOLUME_PATH_VARIABLE
+
+if TYPE_CHECKING:
+    from swarmbus.features.volume_backups.programs.restic import ResticRepository
 
 _KINDS = ("within", "last", "hourly", "daily", "weekly", "monthly", "yearly")
 
@@ -67,19 +73,22 @@ async def _restore_volume_from_backup(context: Context, flags: argparse.Namespac
     )
 
 
-async def _print_snapshots(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.programs import restic  # noqa: PLC0415 - loaded only for this subcommand
+@contextmanager
+def _open_repository(flags: argparse.Namespace) -> Iterator[ResticRepository]:
+    """Yield a repository whose cache lasts only for this command."""
+    from swarmbus.features.volume_backups.programs import restic  # noqa: PLC0415 - loaded only for these subcommands
 
     with TemporaryDirectory() as cache:
-        repository = restic.ResticRepository(flags.volume, flags.where, flags.port, {**os.environ, CACHE: cache})
+        yield restic.ResticRepository(flags.volume, flags.where, flags.port, {**os.environ, CACHE: cache})
+
+
+async def _print_snapshots(context: Context, flags: argparse.Namespace) -> None:
+    with _open_repository(flags) as repository:
         context.output.print_line(msgspec.json.encode(repository.list_complete_snapshots()).decode())
 
 
 async def _print_listing(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.programs import restic  # noqa: PLC0415 - loaded only for this subcommand
-
-    with TemporaryDirectory() as cache:
-        repository = restic.ResticRepository(flags.volume, flags.where, flags.port, {**os.environ, CACHE: cache})
+    with _open_repository(flags) as repository:
         context.output.print_line(msgspec.json.encode(repository.read_listing()).decode())
 
 
@@ -98,10 +107,9 @@ def _add_read_file_arguments(parser: CommandParser) -> None:
 
 
 async def _print_snapshot_file(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.programs import restic, restoring  # noqa: PLC0415
+    from swarmbus.features.volume_backups.programs import restoring  # noqa: PLC0415
 
-    with TemporaryDirectory() as cache:
-        repository = restic.ResticRepository(flags.volume, flags.where, flags.port, {**os.environ, CACHE: cache})
+    with _open_repository(flags) as repository:
         context.output.print_line(restoring.read_snapshot_file(repository, flags.snapshot, flags.path))
 
 

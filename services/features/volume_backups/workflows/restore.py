@@ -71,6 +71,7 @@ from swarmbus.kit.runtime.polling import Poll, retry
 from swarmbus.operations import system_services
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.local_volumes import find_pinned_copy, format_unavailable_suffix, list_volume_copies
+from swarmbus.operations.system_services import remove_service_if_exists
 from swarmbus.spec.error_collector import ErrorCollector
 
 VOLUME_WAIT_S = 60.0
@@ -230,8 +231,7 @@ async def watch_restore(
             raise
         raise await _explain_removed_job(context, key, replaced) from None
     if removes_job:
-        with suppress(NotFound):
-            await client.services.remove(job.id)
+        await remove_service_if_exists(client, job)
     context.output.on_interrupt = ""
     return restored
 
@@ -354,7 +354,7 @@ async def finish_restore(context: Context, key: VolumeKey, request: BackupSelect
     try:
         task = await wait_for_run(context, job)
     except FailedPrecondition:
-        for failed in await context.client.tasks.list(Filters(service_ids=(job.id,))):
+        for failed in await context.list_service_tasks(job):
             if reports_branch_choices(failed.status.error):
                 raise AmbiguousSelection(f"cannot select a backup: {failed.status.error}") from None
             if failed.node_id is not None and reports_inconsistency(failed.status.error):

@@ -16,7 +16,6 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import product
 from pathlib import PurePosixPath
@@ -61,7 +60,7 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
 from swarmbus.operations.stored.kinds import Journal, OperationKind
 from swarmbus.operations.stored.submission import run_operation
-from swarmbus.operations.system_services import build_service_name
+from swarmbus.operations.system_services import build_service_name, remove_service_if_exists
 
 CONTAINED: Final = frozenset({"docker", "oci"})
 """Drivers whose tasks can run with only a loopback interface."""
@@ -218,8 +217,7 @@ async def _remove_test_objects(context: Context, key: VolumeKey) -> None:
         await _stop_unfinished_restore(context, job)
     for service in services:
         if service.name == key.name and RESTORE_TEST_JOB_LABEL in service.spec.annotations.labels:
-            with suppress(NotFound):
-                await client.services.remove(service.id)
+            await remove_service_if_exists(client, service)
     for volume in await restore.list_reported_volume_copies(context, key):
         remove = partial(client.volumes.remove_local, get_volume_reference_names(key)[1], volume.node_id)
         await restore.remove_when_unused(context, remove)
@@ -227,18 +225,16 @@ async def _remove_test_objects(context: Context, key: VolumeKey) -> None:
         if network.name == key.name and RESTORE_TEST_JOB_LABEL in network.spec.annotations.labels:
             await restore.remove_when_unused(context, partial(client.networks.remove, network.id))
     if job is not None:
-        with suppress(NotFound):
-            await client.services.remove(job.id)
+        await remove_service_if_exists(client, job)
 
 
 async def _stop_unfinished_restore(context: Context, job: Service) -> None:
     """Remove a job that could still create or use the volume, and wait for its task to exit."""
 
     async def remove_job() -> None:
-        tasks = await context.client.tasks.list(Filters(service_ids=(job.id,)))
+        tasks = await context.list_service_tasks(job)
         if any(task.status.state <= TaskState.RUNNING for task in tasks):
-            with suppress(NotFound):
-                await context.client.services.remove(job.id)
+            await remove_service_if_exists(context.client, job)
             raise FailedPrecondition(f"the task of {job.name} has not stopped")
 
     await restore.remove_when_unused(context, remove_job)

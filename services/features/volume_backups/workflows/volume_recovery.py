@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 
 import msgspec
 from msgspec.structs import replace
@@ -30,7 +29,7 @@ from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSel
 from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, CONSISTENT, PREFERS_DUMP
 from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, REPLACED_NODE, Restore
 from swarmbus.features.volume_backups.workflows import cluster_copies, restore
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound
+from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
@@ -52,6 +51,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
+from swarmbus.operations.system_services import remove_service_if_exists
 
 
 class _Details(Value, frozen=True, kw_only=True):
@@ -206,8 +206,7 @@ async def recover_volume(
     restored = await restore.watch_restore(context, key, request, job, replaced, removes_job=False)
     await restore.wait_for_volume(context, key, restored.node_id)
     # The job is the only proof of where the data came from, so it is removed last.
-    with suppress(NotFound):
-        await context.client.services.remove(job.id)
+    await remove_service_if_exists(context.client, job)
     done = RecoveredItem(as_of=restored.snapshot.at, warnings=details.warnings)
     warning = f"{key.name}: {restored.warning}"
     if reports_inconsistency(restored.warning):

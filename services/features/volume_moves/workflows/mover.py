@@ -45,6 +45,7 @@ from swarmbus.operations.system_services import (
     build_secret_reference,
     build_service_name,
     cancel_moves_and_restores,
+    remove_service_if_exists,
     with_secrets,
 )
 
@@ -173,8 +174,7 @@ class VolumeMover:
             return True
 
         await self._poll_until(is_copied)
-        with suppress(NotFound):
-            await self._context.client.services.remove(service.id)
+        await remove_service_if_exists(self._context.client, service)
         self._services.remove(service)
         return output or "copied"
 
