@@ -18,12 +18,12 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from swarmbus.client.credential import managers_among, read_credential, save_credential
-from swarmbus.kit.bus.api import Bus, RemoteAddress
+from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.identity import Identity
 from swarmbus.kit.bus.join_endpoint import fetch_join_info
 from swarmbus.kit.bus.node_key import derive_key_pair
-from swarmbus.kit.bus.ports import derive_node_ports, parse_address
+from swarmbus.kit.bus.ports import derive_node_ports, get_remote_address
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.errors import Distrusted, InvalidArgument, SwarmError, Unauthenticated, Unavailable, get_hints
 from swarmbus.kit.messages import control
@@ -134,8 +134,7 @@ class RemoteApi:
         Authentication errors are returned unchanged, and all other failures as Unavailable.
         """
         try:
-            host, port = parse_address(peer.addr)
-            address = RemoteAddress(host=host, port=port, certificate=peer.certificate)
+            address = get_remote_address(peer)
             connection = await bus.dial(address, timeout_s=RESPONSE_TIMEOUT_S)
         except Distrusted as error:
             return Unavailable(f"{peer.addr}: {error} (this host's clock shows {format_expiry(self._clock.wall())})")

@@ -31,6 +31,7 @@ from swarmbus.addons.images.stack_store import StackBlobStore, open_directory, r
 from swarmbus.addons.images.store import DIGEST, BlobStore, RequestSpace, StoreFull, request_nothing
 from swarmbus.addons.loopback_server import USER, LoopbackServer, RangeRequestHandler, drop_privileges
 from swarmbus.kit.errors import NotFound, ResourceExhausted, SwarmError, Unavailable
+from swarmbus.kit.model.grouping import release_count
 from swarmbus.kit.model.syntax.image_names import STACK_PEERS_PORT, decode_stack_name
 from swarmbus.kit.model.workloads.image_manifests import MANIFEST
 from swarmbus.kit.runtime.clock import Clock
@@ -141,9 +142,7 @@ class ImageServer(LoopbackServer):
                     self._cooldown_until[digest] = now + COOLDOWN_S
         finally:
             with self._lock:
-                self._uploads[digest] -= 1
-                if not self._uploads[digest]:
-                    del self._uploads[digest]
+                release_count(self._uploads, digest)
 
 
 def serve(store: BlobStore, clock: Clock, *, engines: int, nodes: int, others: int) -> None:

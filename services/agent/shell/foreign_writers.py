@@ -37,6 +37,7 @@ from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.status.volume_waits import VolumeWait
 from swarmbus.kit.model.storage.mounted_data import locate_data
+from swarmbus.kit.runtime.files import read_text_or_empty
 from swarmbus.kit.runtime.log import Log
 
 POLL_INTERVAL_S = 2.0
@@ -247,7 +248,4 @@ def _iter_lineage(pid: int) -> Iterator[int]:
 
 
 def _read_process_name(pid: int) -> str:
-    try:
-        return Path(f"/proc/{pid}/comm").read_text(errors="replace").strip()
-    except OSError:
-        return ""
+    return read_text_or_empty(Path(f"/proc/{pid}/comm")).strip()

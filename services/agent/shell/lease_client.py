@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.kit.bus.api import Bus, RemoteAddress
+from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.connection import Connection
-from swarmbus.kit.bus.ports import parse_address
+from swarmbus.kit.bus.ports import get_remote_address
 from swarmbus.kit.bus.reconnect import SharedConnection
 from swarmbus.kit.bus.session import DIAL_TIMEOUT_S
 from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unavailable
@@ -94,6 +94,5 @@ class LeaseClient:
             self._preferred = next((each for each in ids if each > failed.node_id), ids[0])
 
     async def _dial(self, peer: ManagerPeer) -> Connection:
-        host, port = parse_address(peer.addr)
-        address = RemoteAddress(host=host, port=port, certificate=peer.certificate)
+        address = get_remote_address(peer)
         return await self._bus.dial(address, timeout_s=DIAL_TIMEOUT_S)

@@ -9,9 +9,9 @@ import socket
 from collections.abc import AsyncIterator, Iterator, Sequence
 
 from swarmbus.cli.doctor.findings import DiagnosticFinding, error_finding, ok_finding, warning_finding
-from swarmbus.kit.bus.api import Bus, LocalAddress, RemoteAddress
+from swarmbus.kit.bus.api import Bus, LocalAddress
 from swarmbus.kit.bus.identity import Identity
-from swarmbus.kit.bus.ports import HostPort, NodePorts, derive_node_ports, parse_address
+from swarmbus.kit.bus.ports import HostPort, NodePorts, derive_node_ports, get_remote_address, parse_address
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import control, routes
 from swarmbus.kit.messages.method import Empty
@@ -183,8 +183,7 @@ async def _probe_tcp_port(endpoint: HostPort) -> str:
 
 
 async def _query_manager(bus: Bus, clock: Clock, peer: ManagerPeer) -> DiagnosticFinding:
-    host, port = parse_address(peer.addr)
-    address = RemoteAddress(host=host, port=port, certificate=peer.certificate)
+    address = get_remote_address(peer)
     try:
         connection = await bus.dial(address, timeout_s=REACH_TIMEOUT_S)
         before = clock.wall()

@@ -8,10 +8,11 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from swarmbus.gateway.core.load_balancing import nftables_rules, transparent_proxy
+from swarmbus.gateway.core.load_balancing import transparent_proxy
 from swarmbus.gateway.plane.channel import ChannelLost, WorkerControlChannel
 from swarmbus.gateway.plane.messages import DrainCommand
 from swarmbus.gateway.shell import data_plane_process
+from swarmbus.gateway.shell.nftables_data_plane import remove_forwarding_rules
 from swarmbus.gateway.shell.transparent_proxy import remove_local_routing
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.runtime.host import system_commands
@@ -29,8 +30,7 @@ async def clean_up_data_plane(run_dir: Path, node: NodeId) -> None:
             data_plane_process.kill_worker(path, pid)
     if not system_commands.can_run_nft():
         return  # Without root and nft, the node can't have loaded any rules.
-    with contextlib.suppress(SystemCommandFailed):
-        await system_commands.run("nft", "-f", "-", input_text=nftables_rules.build_nftables_script((), node, {}))
+    await remove_forwarding_rules(node)
     with contextlib.suppress(SystemCommandFailed):  # Most nodes have no table for transparent proxying.
         await system_commands.run("nft", "delete", "table", "inet", transparent_proxy.reply_nftables_table_name(node))
         await remove_local_routing(transparent_proxy.reply_firewall_mark(node))

@@ -85,10 +85,7 @@ class NftablesDataPlane:
         """Stop updating the rules. If ``remove`` is set, delete them from the kernel."""
         await self._owner.close()
         if remove and self._listing:
-            with contextlib.suppress(SystemCommandFailed):
-                await system_commands.run(
-                    "nft", "-f", "-", input_text=nftables_rules.build_nftables_script((), self._node_id, {})
-                )
+            await remove_forwarding_rules(self._node_id)
 
     async def _reconcile_loop(self) -> None:
         while True:
@@ -141,10 +138,7 @@ class NftablesDataPlane:
             )
         self.failure = str(error) if is_requested else ""
         if is_requested and self._is_used:
-            with contextlib.suppress(SystemCommandFailed):
-                await system_commands.run(
-                    "nft", "-f", "-", input_text=nftables_rules.build_nftables_script((), self._node_id, {})
-                )
+            await remove_forwarding_rules(self._node_id)
 
     def _clear_failure(self) -> None:
         if self.failure:
@@ -166,3 +160,9 @@ class NftablesDataPlane:
         return await system_commands.run(
             "nft", "--stateless", "list", "table", "inet", nftables_rules.table_name(self._node_id)
         )
+
+
+async def remove_forwarding_rules(node_id: str) -> None:
+    """Remove a node's rules for published ports from the kernel, if possible."""
+    with contextlib.suppress(SystemCommandFailed):
+        await system_commands.run("nft", "-f", "-", input_text=nftables_rules.build_nftables_script((), node_id, {}))

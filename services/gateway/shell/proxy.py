@@ -28,10 +28,10 @@ from swarmbus.gateway.core.forwarding import (
 )
 from swarmbus.gateway.core.user_shares import UserShares
 from swarmbus.gateway.shell.leadership import RaftLeaderTracker
-from swarmbus.kit.bus.api import Bus, Meta, RemoteAddress
+from swarmbus.kit.bus.api import Bus, Meta
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.flow_control import Inbox
-from swarmbus.kit.bus.ports import parse_address
+from swarmbus.kit.bus.ports import get_remote_address
 from swarmbus.kit.bus.reconnect import SharedConnection
 from swarmbus.kit.errors import NO_DETAILS, Details, SwarmError, Unavailable, with_maybe_executed
 from swarmbus.kit.messages.method import USER, Owner
@@ -292,8 +292,7 @@ class ApiProxy:
 
     async def _dial_leader(self, node_id: NodeId) -> Connection:
         leader, _ = self._leaders[node_id]
-        host, port = parse_address(leader.addr)
-        return await self._bus.dial(RemoteAddress(host=host, port=port, certificate=leader.certificate), timeout_s=2.0)
+        return await self._bus.dial(get_remote_address(leader), timeout_s=2.0)
 
 
 class _RequestState:

@@ -11,8 +11,10 @@ from __future__ import annotations
 import ipaddress
 from typing import NamedTuple
 
-from swarmbus.kit.errors import InvalidArgument, Problem
+from swarmbus.kit.bus.call_types import RemoteAddress
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.networking.node_ports import JOIN_OFFSET, RAFT_OFFSET
+from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.text import format_address
 
 PORT_MAX = 65535
@@ -70,11 +72,11 @@ def _check_ipv6_host(path: str, text: str, host: str, *, bracketed: bool) -> Non
         raise _invalid_address_error(path, text, "needs brackets around the IPv6 address")
 
 
+def get_remote_address(peer: ManagerPeer) -> RemoteAddress:
+    """Return the address of a manager's remote API. Raises InvalidArgument."""
+    host, port = parse_address(peer.addr)
+    return RemoteAddress(host=host, port=port, certificate=peer.certificate)
+
+
 def _invalid_address_error(path: str, text: str, reason: str) -> InvalidArgument:
-    return InvalidArgument.of(
-        (
-            Problem(
-                path=path, reason=reason, value=text[:80], hint="use an address such as 10.0.0.5:4242 or [fd00::5]:4242"
-            ),
-        )
-    )
+    return InvalidArgument.at(path, reason, text[:80], hint="use an address such as 10.0.0.5:4242 or [fd00::5]:4242")

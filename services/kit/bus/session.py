@@ -19,10 +19,10 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from swarmbus.kit.bus.api import Bus, RemoteAddress
+from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.manager_selection import FAILED, SUCCEEDED, WeightedManagerSelector
-from swarmbus.kit.bus.ports import parse_address
+from swarmbus.kit.bus.ports import get_remote_address
 from swarmbus.kit.errors import DeadlineExceeded, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.ids import NodeId
@@ -163,8 +163,7 @@ class ManagerLink:
             self.problem = Unavailable("no manager is known: this node has no manager address")
             return
         try:
-            host, port = parse_address(peer.addr)
-            address = RemoteAddress(host=host, port=port, certificate=peer.certificate)
+            address = get_remote_address(peer)
             self._connection = await self._bus.dial(address, timeout_s=DIAL_TIMEOUT_S)
         except SwarmError as error:
             self._record_manager_failure(peer, error)

@@ -13,6 +13,7 @@ from swarmbus.kit.model.firewall.report import (
     format_open_command,
     is_command_persistent,
 )
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.typed_data.report_types import FirewallReport
@@ -80,9 +81,7 @@ def is_private_address(address: str) -> bool:
 
 def describe_blocked_paths(paths: Iterable[BlockedPath], nat_remedy: str) -> Iterator[PathProblem]:
     """Yield one problem for each target. ``nat_remedy`` applies if a target with a private address is behind NAT."""
-    by_target: dict[Endpoint, list[BlockedPath]] = {}
-    for path in paths:
-        by_target.setdefault(path.target, []).append(path)
+    by_target = group_values((path.target, path) for path in paths)
     for target, blocked in by_target.items():
         sources = format_names(dict.fromkeys(each.source for each in blocked), _NAMES_MAX)
         reasons = {each.port: each.reason for each in sorted(blocked, key=lambda each: each.port.number)}

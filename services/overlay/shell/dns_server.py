@@ -20,6 +20,8 @@ from pathlib import Path
 
 from swarmbus.kit.messages import dns
 from swarmbus.kit.messages.overlay import JoinNetworks, OverlayNetwork
+from swarmbus.kit.model.grouping import release_count
+from swarmbus.kit.runtime.files import read_text_or_empty
 from swarmbus.kit.runtime.host.local_address import LOOPBACK, get_socket_family
 from swarmbus.kit.runtime.host.resolver import RESOLV_CONF
 from swarmbus.kit.runtime.log import Log
@@ -169,7 +171,7 @@ class NameServer:
         try:
             respond(await self._query_upstream(query, client, _query_udp))
         finally:
-            _release_client_quota(self._in_flight, client)
+            release_count(self._in_flight, client)
 
     async def _query_upstream(
         self, query: bytes, client: str, send_query: Callable[[str, bytes], Awaitable[bytes]]
@@ -191,10 +193,7 @@ class NameServer:
         task = self._find_task(client)
         if task is not None and (chosen := filter_upstream_servers(task.name_servers)):
             return chosen
-        try:
-            lines = self._resolv_conf.read_text(errors="replace").splitlines()
-        except OSError:
-            lines = []
+        lines = read_text_or_empty(self._resolv_conf).splitlines()
         fields = (sock.split() for sock in lines)
         found = tuple(each[1] for each in fields if len(each) > 1 and each[0] == "nameserver")
         return found[:_SERVERS_MAX] or (LOOPBACK,)  # Default to the loopback address, as the system resolver does.
@@ -222,7 +221,7 @@ class NameServer:
         except OSError, TimeoutError, asyncio.IncompleteReadError:
             writer.transport.abort()
         finally:
-            _release_client_quota(self._streams, client)
+            release_count(self._streams, client)
             writer.close()
 
 
@@ -239,12 +238,6 @@ def _bind_sockets(router: str) -> list[socket.socket]:
 
 def _is_within_client_quota(taken: Counter[str], client: str, limit: int) -> bool:
     return taken[client] < limit // SHARE and taken.total() < limit
-
-
-def _release_client_quota(taken: Counter[str], client: str) -> None:
-    taken[client] -= 1
-    if not taken[client]:
-        del taken[client]
 
 
 async def _read_tcp_message(reader: asyncio.StreamReader) -> bytes:

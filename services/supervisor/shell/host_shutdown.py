@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from swarmbus.kit.runtime.files import read_text_or_empty
 from swarmbus.kit.runtime.host import system_commands
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed
 from swarmbus.kit.runtime.log import Log
@@ -30,10 +31,7 @@ def _has_systemd() -> bool:
 
 
 def _read_init_process_name() -> str:
-    try:
-        return _INIT_COMM.read_text(encoding="utf-8").strip()
-    except OSError:
-        return ""
+    return read_text_or_empty(_INIT_COMM).strip()
 
 
 async def _is_host_shutting_down() -> bool:

@@ -14,6 +14,7 @@ from ipaddress import IPv4Address, ip_address, ip_network
 from aiohttp import web
 
 from swarmbus.kit.errors import ResourceExhausted, Unauthenticated
+from swarmbus.kit.model.grouping import release_count
 from swarmbus.kit.model.security.users import TOKEN_BYTES
 from swarmbus.spec.json import BadRequest, read_object_strictly
 from swarmbus.web.core.user_agents import describe_browser
@@ -104,9 +105,7 @@ class SignInHandlers:
             asyncio.get_running_loop().call_later(ATTEMPT_S, self._release, source)
 
     def _release(self, source: str) -> None:
-        self._attempts[source] -= 1
-        if not self._attempts[source]:
-            del self._attempts[source]
+        release_count(self._attempts, source)
 
     def _get_source(self, request: web.Request) -> str:
         """Return the client's address or, because one IPv6 host has a whole network, its prefix."""

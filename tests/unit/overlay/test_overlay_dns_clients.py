@@ -17,10 +17,11 @@ from swarmbus.kit.messages.overlay import (
     OverlayTask,
     SubnetPlan,
 )
+from swarmbus.kit.model.grouping import release_count
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.objects import NetworkAddresses
 from swarmbus.overlay.core.known_networks import KnownNetworks
-from swarmbus.overlay.shell.dns_server import NameServer, _is_within_client_quota, _release_client_quota
+from swarmbus.overlay.shell.dns_server import NameServer, _is_within_client_quota
 
 ME = NodeId("me")
 INNER = OverlayNetwork(
@@ -55,7 +56,7 @@ def test_one_task_cannot_exhaust_dns_capacity() -> None:
     taken: Counter[str] = Counter({"a": 64, "b": 3})
     assert not _is_within_client_quota(taken, "a", 512)
     assert _is_within_client_quota(taken, "b", 512)
-    _release_client_quota(taken, "a")
+    release_count(taken, "a")
     assert _is_within_client_quota(taken, "a", 512)
     assert not _is_within_client_quota(Counter({"a": 60, "b": 4}), "c", 64), "all capacity is in use"
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from swarmbus.kit.errors import ResourceExhausted
+from swarmbus.kit.model.grouping import release_count
 
 
 def is_within_share(held: int, total: int, size: int) -> bool:
@@ -44,6 +45,4 @@ class SharedPool:
         try:
             yield
         finally:
-            self._held[owner] -= 1
-            if not self._held[owner]:
-                del self._held[owner]
+            release_count(self._held, owner)

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, bitset_to_indexes, indexes_to_bitset
+from swarmbus.kit.model.grouping import group_values
 
 
 class NodeLoadBuckets:
@@ -83,9 +84,7 @@ class NodeLoadBuckets:
             return
         for row, level in zip(rows, levels, strict=True):
             self.at[row] = level
-        by_level: dict[int, list[int]] = {}
-        for row in bitset_to_indexes(self.members):
-            by_level.setdefault(self.at[row], []).append(row)
+        by_level = group_values((self.at[row], row) for row in bitset_to_indexes(self.members))
         bits = 0
         self.up_to = []
         for level in range(max(by_level) + 1):

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from msgspec import Struct, field
 
 from swarmbus.dispatcher.core.scheduler.node_index.bitsets import Bits, indexes_to_bitset
+from swarmbus.kit.model.grouping import group_values
 
 _CACHE_ROWS_MIN = 16
 """The minimum number of nodes that a service must run on for ``nodes_by_task_count`` to be maintained incrementally."""
@@ -133,7 +134,5 @@ class ServiceTaskCounts:
             self._occupied ^= bits
 
     def _compute_nodes_by_count(self) -> dict[int, Bits]:
-        rows: dict[int, list[int]] = {}
-        for row, count in self.tasks.items():
-            rows.setdefault(count, []).append(row)
+        rows = group_values((count, row) for row, count in self.tasks.items())
         return {count: indexes_to_bitset(found) for count, found in rows.items()}
