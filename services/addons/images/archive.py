@@ -25,7 +25,7 @@ from typing import IO, Final
 
 from swarmbus.addons.images.store import DIGEST, BlobStore, StoreFull
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, encode_manifest
+from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, compute_digest, encode_manifest
 from swarmbus.kit.runtime.files import read_chunks
 from swarmbus.kit.runtime.untrusted_tar import LimitedTarInfo, iter_members
 
@@ -158,7 +158,7 @@ def config_digest_from_manifest(manifest: bytes, digest: str) -> str:
 
     Returns an empty string if ``manifest`` is invalid or doesn't match ``digest``.
     """
-    if f"sha256:{hashlib.sha256(manifest).hexdigest()}" != digest:
+    if compute_digest(manifest) != digest:
         return ""
     try:
         return str(json.loads(manifest)["config"]["digest"])

@@ -33,7 +33,7 @@ from swarmbus.addons.loopback_server import USER, LoopbackServer, RangeRequestHa
 from swarmbus.kit.errors import NotFound, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.model.grouping import release_count
 from swarmbus.kit.model.syntax.image_names import STACK_PEERS_PORT, decode_stack_name
-from swarmbus.kit.model.workloads.image_manifests import MANIFEST
+from swarmbus.kit.model.workloads.image_manifests import MANIFEST, compute_digest
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import READ_BYTES, read_chunks
 from swarmbus.kit.runtime.heap import trim_memory
@@ -246,7 +246,7 @@ class _RegistryRequestHandler(RangeRequestHandler):
         if path is None or path.stat().st_size > MANIFEST_BYTES_MAX:
             raise NotFound(f"{digest} is not an image manifest")
         manifest = path.read_bytes()
-        if f"sha256:{hashlib.sha256(manifest).hexdigest()}" != digest:
+        if compute_digest(manifest) != digest:
             self._downloads.store.remove_corrupt_blob(path)
             raise Unavailable(f"image blob {digest} is corrupt on this node")
         self.reply(HTTPStatus.OK, manifest, {"Content-Type": MANIFEST, "Docker-Content-Digest": digest})

@@ -18,6 +18,7 @@ from typing import IO, Final
 from swarmbus.addons.images.store import ABANDONED_AFTER_S, DIGEST, BlobStore, is_leased, lock_directory
 from swarmbus.agent.core.blob_cleanup import Blob, Blobs, Deletion, get_key_stack
 from swarmbus.kit.model.syntax.image_names import decode_stack_name, encode_stack_name
+from swarmbus.kit.model.workloads.image_manifests import compute_digest
 from swarmbus.kit.runtime.clock import SystemClock
 
 MANIFEST_BYTES_MAX: Final = 4 << 20
@@ -111,7 +112,7 @@ class BlobFiles:
         with suppress(ValueError, KeyError, TypeError, RecursionError, OverflowError):
             manifest = json.loads(content)
             sizes = {each["digest"]: int(each["size"]) for each in (manifest["config"], *manifest["layers"])}
-            if digest == f"sha256:{hashlib.sha256(content).hexdigest()}" and all(map(DIGEST.fullmatch, sizes)):
+            if digest == compute_digest(content) and all(map(DIGEST.fullmatch, sizes)):
                 return {f"{stack}/{part}": size for part, size in sizes.items()}
         return {}
 

@@ -51,6 +51,7 @@ from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.objects import AcmeAccount, CertificateOrder, Cluster
 from swarmbus.kit.model.security.certificates import ORDERED_FROM, find_certificate_problem
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
@@ -362,4 +363,4 @@ class CertificateOrderWorker:
 
 
 def _add_secret_labels(spec: SecretSpec, labels: dict[str, str]) -> SecretSpec:
-    return replace(spec, annotations=replace(spec.annotations, labels={**spec.annotations.labels, **labels}))
+    return add_labels(spec, labels)

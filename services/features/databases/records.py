@@ -200,6 +200,10 @@ class Database(Value, frozen=True, kw_only=True):
     former_name: str = ""
     """The database that had this instance until a promotion or an upgrade. Its repository has the earlier snapshots."""
 
+    @property
+    def is_temporary(self) -> bool:
+        return self.is_preview or self.expires_at is not None
+
 
 class EmptyOrigin(Value, frozen=True, kw_only=True, tag="empty"):
     """A new database without data."""

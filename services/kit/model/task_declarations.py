@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from typing import Any, ClassVar, Final, Self
 
 import msgspec
-from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import NodeId, SecretId
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.value import Value
@@ -94,7 +94,7 @@ def declare_system_task(spec: ServiceSpec, kind: SystemTask) -> ServiceSpec:
     task = spec.task
     declaration = _Declaration(kind=kind.KIND, parameters=msgspec.to_builtins(kind), fingerprint=_fingerprint(task))
     labels = {**task.container.labels, DECLARATION_LABEL: msgspec.json.encode(declaration).decode()}
-    return replace(spec, task=replace(task, container=replace(task.container, labels=labels)))
+    return replace_container(spec, labels=labels)
 
 
 def update_declaration(old: ServiceSpec, new: ServiceSpec, kind: SystemTask) -> ServiceSpec:

@@ -16,6 +16,7 @@ from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.workloads.image_manifests import get_blob_path
 from swarmbus.kit.model.workloads.runtime_images import RuntimeImage
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import ImageUploadSource, upload_image
@@ -104,11 +105,11 @@ async def upload_runtime_image(
 @contextmanager
 def open_runtime_archive(image: RuntimeImage, paths: Mapping[str, Path], held: Container[str]) -> Iterator[IO[bytes]]:
     """Provide the image in the ``docker save`` format. Each package in ``held`` is only a link to its digest."""
-    config, layers = _get_blob_path(image.compute_id()), []
+    config, layers = get_blob_path(image.compute_id()), []
     with TemporaryFile() as file:
         with tarfile.open(fileobj=file, mode="w") as archive:
             for package in image.list_packages():
-                member = tarfile.TarInfo(_get_blob_path(package.digest))
+                member = tarfile.TarInfo(get_blob_path(package.digest))
                 layers.append(member.name)
                 if package.digest in held:
                     member.type, member.linkname = tarfile.SYMTYPE, package.digest
@@ -124,7 +125,3 @@ def open_runtime_archive(image: RuntimeImage, paths: Mapping[str, Path], held: C
                 archive.addfile(member, io.BytesIO(data))
         file.seek(0)
         yield file
-
-
-def _get_blob_path(digest: str) -> str:
-    return f"blobs/{digest.replace(':', '/')}"

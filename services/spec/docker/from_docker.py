@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
 from itertools import chain
 
 from msgspec.structs import replace
@@ -10,6 +9,7 @@ from msgspec.structs import replace
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
+from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.states import (
     EndpointMode,
     MountType,
@@ -25,7 +25,7 @@ from swarmbus.spec.docker.to_docker import (
     default_valued_paths,
     service_spec,
 )
-from swarmbus.spec.json import BadRequest, Json, JsonObjectReader, read_object_strictly
+from swarmbus.spec.json import BadRequest, Json, JsonObjectReader, parse_enum_value, read_object_strictly
 from swarmbus.spec.settings import CONTAINER, HEALTH, PLACEMENT, RESOURCES, RESTART, SWAPPING, UPDATE
 
 _UNSET_HEALTH_CHECK = specs.HealthCheck(interval_s=0.0, timeout_s=0.0, retries=0, start_interval_s=0.0)
@@ -171,7 +171,7 @@ def _parse_privileges(body: JsonObjectReader, old: specs.Privileges) -> specs.Pr
 
 def _parse_mount(body: JsonObjectReader, old_mounts: dict[str, specs.Mount]) -> specs.Mount:
     """Parse a mount, preserving the fields that Docker can't express."""
-    kind = _parse_enum_value(MountType, body.get_str("Type"), "Mounts.Type")
+    kind = parse_enum_value(MountType, body.get_str("Type"), "Mounts.Type")
     bind, volume, tmpfs = (
         body.get_object("BindOptions"),
         body.get_object("VolumeOptions"),
@@ -321,7 +321,7 @@ def _parse_cron_schedule(body: JsonObjectReader, old: specs.CronSchedule | None)
 
 
 def _parse_endpoint_spec(body: JsonObjectReader, old: specs.EndpointSpec) -> specs.EndpointSpec:
-    mode = _parse_enum_value(EndpointMode, body.get_str("Mode") or "vip", "EndpointSpec.Mode")
+    mode = parse_enum_value(EndpointMode, body.get_str("Mode") or "vip", "EndpointSpec.Mode")
     ports = [_parse_port_config(each) for each in body.get_object_list("Ports")]
     return replace(old, mode=mode, ports=tuple(_with_previous_options(port, ports, old.ports) for port in ports))
 
@@ -329,10 +329,10 @@ def _parse_endpoint_spec(body: JsonObjectReader, old: specs.EndpointSpec) -> spe
 def _parse_port_config(body: JsonObjectReader) -> specs.PortConfig:
     return specs.PortConfig(
         name=body.get_str("Name"),
-        protocol=_parse_enum_value(Protocol, body.get_str("Protocol") or "tcp", "Ports.Protocol"),
+        protocol=parse_enum_value(Protocol, body.get_str("Protocol") or "tcp", "Ports.Protocol"),
         target_port=body.get_int("TargetPort"),
         published_port=body.get_int("PublishedPort"),
-        publish_mode=_parse_enum_value(PublishMode, body.get_str("PublishMode") or "ingress", "Ports.PublishMode"),
+        publish_mode=parse_enum_value(PublishMode, body.get_str("PublishMode") or "ingress", "Ports.PublishMode"),
     )
 
 
@@ -362,9 +362,10 @@ def _port_identity_key(port: specs.PortConfig) -> tuple[object, ...]:
     return port.protocol, port.target_port, port.published_port, port.publish_mode
 
 
-def _parse_enum_value[ChoiceT: StrEnum](kind: type[ChoiceT], text: str, path: str) -> ChoiceT:
-    try:
-        return kind(text)
-    except ValueError:
-        hint = "use " + ", ".join(member.value for member in kind)
-        raise BadRequest.at(path, "is not a valid value", text[:80], hint) from None
+def parse_config_spec(value: object) -> ConfigSpec:
+    with read_object_strictly(value) as body:
+        return ConfigSpec(
+            annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
+            data=body.get_base64_bytes("Data"),
+            templating=body.get_object("Templating").get_str("Name"),
+        )

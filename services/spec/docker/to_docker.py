@@ -107,7 +107,7 @@ def task_template_to_json(task: specs.TaskSpec) -> Json:
         **omit_empty_values(
             {"Networks": [{"Target": network}] if network else [*map(_network_attachment_to_json, task.networks)]}
         ),
-        **omit_empty_values({"LogDriver": _driver_config_to_json(task.log_driver)}),
+        **omit_empty_values({"LogDriver": driver_config_to_json(task.log_driver)}),
         "ForceUpdate": task.force_update,
         **({"Runtime": CONTAINER_RUNTIME} if task.driver == DOCKER else {}),
     }
@@ -247,7 +247,7 @@ def _placement_to_json(placement: specs.Placement) -> Json:
     )
 
 
-def _driver_config_to_json(driver: specs.DriverConfig) -> Json:
+def driver_config_to_json(driver: specs.DriverConfig) -> Json:
     return omit_empty_values({"Name": driver.name, "Options": dict(driver.options)})
 
 

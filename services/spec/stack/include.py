@@ -86,7 +86,7 @@ def _resolve_paths(element: YamlElement | None) -> list[tuple[YamlElement, Path]
     if element is None or element.is_null:
         return []
     found = []
-    for item in element.items() if element.is_list else [element]:
+    for item in element.as_list():
         if _REMOTE.match(name := item.as_text()):  # The URL isn't quoted, because it can contain a token.
             item.add_error("is a remote URL, which is not supported", hint="download the file, and use its path")
         elif path := item.resolve_path(name, _NO_FILES_HINT):

@@ -49,7 +49,7 @@ def _parse_targets(element: YamlElement) -> tuple[ScaleTarget, ...]:
             value.parse_or_default(partial(scaling_syntax.parse_target_value, name), None) for name, value in pairs
         ]
     else:
-        found = [each.parse_or_default(scaling_syntax.parse_target, None) for each in _list_values(element)]
+        found = [each.parse_or_default(scaling_syntax.parse_target, None) for each in element.as_list()]
     return tuple(each for each in found if each is not None)
 
 
@@ -58,13 +58,9 @@ def parse_canary(element: YamlElement | None) -> tuple[CanaryStep, ...]:
     if element is None or element.is_null:
         return ()
     steps: list[CanaryStep] = []
-    for each in _list_values(element):
+    for each in element.as_list():
         steps += each.parse_or_default(scaling_syntax.parse_canary_steps, ())
     return tuple(steps)
-
-
-def _list_values(element: YamlElement) -> list[YamlElement]:
-    return element.items() if element.is_list else [element]
 
 
 def resolve_target_references(spec: ServiceSpec, stack: str, services: Container[str]) -> ServiceSpec:

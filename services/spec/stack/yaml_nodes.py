@@ -217,6 +217,10 @@ class YamlElement(Struct, frozen=True, kw_only=True):
         elif key not in known and (suggestion := find_closest_name(key.lower(), known, OWN_SIMILARITY_MIN)):
             self.warn_ignored(f"it isn't a swarmbus extension; did you mean {suggestion}?")
 
+    def as_list(self) -> list[YamlElement]:
+        """Return the items of a list, or else this element as the only item."""
+        return self.items() if self.is_list else [self]
+
     def items(self) -> list[YamlElement]:
         if self.is_null:
             return []

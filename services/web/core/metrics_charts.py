@@ -8,7 +8,7 @@ from typing import Final
 
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.metrics_history import HISTORY_MAX_S, MetricsPoint, ServiceMetrics
-from swarmbus.kit.model.networking.ingress import effective_port
+from swarmbus.kit.model.networking.port_coverage import list_written_ports
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode
 from swarmbus.spec.json import Json
@@ -63,7 +63,7 @@ def build_chart_data(history: ServiceMetrics, spec: ServiceSpec, *, range_s: flo
 
 def _get_measured_protocol(spec: ServiceSpec) -> str:
     """Return the protocol whose traffic the gateways count for a service: ``http``, ``tcp``, or an empty string."""
-    ports = (effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
+    ports = list_written_ports(spec)
     served = [
         port.ingress
         for port in ports

@@ -31,6 +31,7 @@ from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
 from swarmbus.spec.docker import to_docker
+from swarmbus.spec.docker.to_docker import driver_config_to_json
 from swarmbus.spec.json import Json, omit_empty_values, seconds_to_nanoseconds
 from swarmbus.web.core.attachments import NetworkAddressFormatter
 from swarmbus.web.core.times import format_rfc3339
@@ -261,7 +262,7 @@ def secret_to_json(found: Secret) -> Json:
             "Labels": without_fingerprints(spec.annotations.labels),
             **omit_empty_values(
                 {
-                    "Driver": omit_empty_values({"Name": spec.driver.name, "Options": dict(spec.driver.options)}),
+                    "Driver": driver_config_to_json(spec.driver),
                     "Templating": {"Name": spec.templating} if spec.templating else {},
                 }
             ),
@@ -334,9 +335,7 @@ def swarm_spec_to_json(cluster: Cluster) -> Json:
             ),
             **omit_empty_values({"ForceRotate": spec.ca.force_rotate}),
         },
-        "TaskDefaults": omit_empty_values(
-            {"LogDriver": omit_empty_values({"Name": spec.log_driver.name, "Options": dict(spec.log_driver.options)})}
-        ),
+        "TaskDefaults": omit_empty_values({"LogDriver": driver_config_to_json(spec.log_driver)}),
         "EncryptionConfig": {"AutoLockManagers": spec.auto_lock_managers},
     }
 

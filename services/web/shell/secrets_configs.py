@@ -20,6 +20,7 @@ from swarmbus.kit.model.security.secret_fingerprints import (
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, DriverConfig, SecretSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.runtime.ids import IdSource
+from swarmbus.spec.docker.from_docker import parse_config_spec
 from swarmbus.spec.json import Json, read_object_strictly
 from swarmbus.web.core import errors, to_docker
 from swarmbus.web.core.filters import Wanted, matches_labels, matches_prefix, parse_filters
@@ -117,7 +118,7 @@ def create_secret_handlers(client: Client, ids: IdSource) -> SecretOrConfigHandl
 
 
 def create_config_handlers(client: Client) -> SecretOrConfigHandlers[Config, ConfigSpec]:
-    return SecretOrConfigHandlers("config", client.configs, read=_parse_config_spec, to_json=to_docker.config_to_json)
+    return SecretOrConfigHandlers("config", client.configs, read=parse_config_spec, to_json=to_docker.config_to_json)
 
 
 def _matches_filters(wanted: Wanted, payload: Secret | Config) -> bool:
@@ -139,15 +140,6 @@ def _parse_secret_spec(value: object) -> SecretSpec:
             data=body.get_base64_bytes("Data"),
             templating=body.get_object("Templating").get_str("Name"),
             driver=DriverConfig(name=driver.get_str("Name"), options=driver.get_str_map("Options")),
-        )
-
-
-def _parse_config_spec(value: object) -> ConfigSpec:
-    with read_object_strictly(value) as body:
-        return ConfigSpec(
-            annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
-            data=body.get_base64_bytes("Data"),
-            templating=body.get_object("Templating").get_str("Name"),
         )
 
 

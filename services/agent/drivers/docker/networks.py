@@ -33,7 +33,7 @@ Json = dict[str, object]
 def conflicting_networks(network: Network, existing: Iterable[Mapping[str, Any]]) -> Iterator[str]:
     """Yield the engine's networks that belong to removed cluster networks and overlap the new network's addresses."""
     for each in existing:
-        ranges = (each.get("IPAM") or {}).get("Config") or ()
+        ranges = _list_ipam_configs(each)
         held = [IpamConfig(subnet=one.get("Subnet", "")) for one in ranges]
         if (
             engine_names.is_cluster_network(each["Name"])
@@ -47,7 +47,7 @@ def list_foreign_subnets(existing: Iterable[Mapping[str, Any]]) -> Iterator[str]
     """Yield the subnets of the engine's networks that don't belong to swarmbus, such as Docker Swarm's."""
     for each in existing:
         if not engine_names.is_cluster_network(each["Name"]):
-            yield from filter(None, (one.get("Subnet") for one in (each.get("IPAM") or {}).get("Config") or ()))
+            yield from filter(None, (one.get("Subnet") for one in _list_ipam_configs(each)))
 
 
 def list_free_address_ranges(network: Mapping[str, Any]) -> Iterator[str]:
@@ -56,7 +56,7 @@ def list_free_address_ranges(network: Mapping[str, Any]) -> Iterator[str]:
     used = [
         ip_interface(each[key]).ip for each in containers for key in ("IPv4Address", "IPv6Address") if each.get(key)
     ]
-    for config in (network.get("IPAM") or {}).get("Config") or ():
+    for config in _list_ipam_configs(network):
         subnet = ip_network(config["Subnet"], strict=False)
         gateway = ip_interface(config.get("Gateway") or subnet[1]).ip
         taken = {subnet[0], subnet[-1], gateway, *(each for each in used if each in subnet)}
@@ -67,7 +67,7 @@ def list_free_address_ranges(network: Mapping[str, Any]) -> Iterator[str]:
 
 def is_overlay_bridge(network: Mapping[str, Any]) -> bool:
     """Return whether an inspected network is the local part of an overlay network."""
-    return any(ROUTER in each.get("AuxiliaryAddresses", ()) for each in (network.get("IPAM") or {}).get("Config") or ())
+    return any(ROUTER in each.get("AuxiliaryAddresses", ()) for each in _list_ipam_configs(network))
 
 
 def is_overlay(attachment: Attachment) -> bool:
@@ -128,3 +128,7 @@ def build_network_connect_options(attachment: Attachment) -> Json:
 
 def _addresses_by_ip_version(attachment: Attachment) -> dict[int, str]:
     return {ip_address(address).version: address for address in attachment.addresses}
+
+
+def _list_ipam_configs(network: Mapping[str, Any]) -> Iterable[Mapping[str, Any]]:
+    return (network.get("IPAM") or {}).get("Config") or ()

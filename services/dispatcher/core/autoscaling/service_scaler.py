@@ -20,7 +20,7 @@ from swarmbus.dispatcher.core.autoscaling.report_gaps import ReportGap, ReportGa
 from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import count_replicas_for_hooks
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.versions.replica_counts import WOKEN_BY_UPDATE
-from swarmbus.kit.model.networking.ingress import effective_port
+from swarmbus.kit.model.networking.port_coverage import list_written_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, PublishMode
@@ -109,7 +109,7 @@ class ServiceScaler:
         """Adopt the service's current spec and number of replicas."""
         spec, self.service = service.spec, service
         replicas = self.replicas = get_desired_replicas(service)
-        ports = (effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
+        ports = list_written_ports(spec)
         served = (port.ingress.nodes for port in ports if port.publish_mode is PublishMode.INGRESS)
         self._port_constraints = tuple(dict.fromkeys(served))
         self.in_flight_threshold = self.arrivals_threshold = inf if replicas else 0

@@ -24,9 +24,15 @@ from swarmbus.kit.model.specs import Placement, PortConfig, Replicated, ServiceS
 from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import SLOT
+from swarmbus.kit.model.syntax.scaling_syntax import format_replica_range
 from swarmbus.kit.model.task_declarations import update_declaration
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.constraints import HELD, STANDBY, parse_constraint, satisfies_constraint
+from swarmbus.kit.model.workloads.constraints import (
+    HELD,
+    STANDBY,
+    parse_constraint,
+    satisfies_all_constraints,
+)
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, with_fixed_replicas, with_replica_range
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
@@ -109,7 +115,7 @@ def can_run_task(node: Node, task: TaskSpec) -> bool:
 
 def filter_nodes(nodes: Sequence[Node], constraints: Sequence[str]) -> list[Node]:
     parsed = [parse_constraint(each) for each in constraints]
-    return [node for node in nodes if all(satisfies_constraint(node, each) for each in parsed)]
+    return [node for node in nodes if satisfies_all_constraints(node, parsed)]
 
 
 def list_host_ports(spec: ServiceSpec) -> set[str]:
@@ -176,7 +182,7 @@ def format_scale_command(spec: ServiceSpec) -> Remedy:
     """Return the command that gives a replicated service the size of this spec."""
     assert isinstance(spec.mode, Replicated), "only replicated services have a size"
     autoscale = get_active_autoscale(spec)
-    size = spec.mode.replicas if autoscale is None else f"{autoscale.min_replicas}..{autoscale.max_replicas}"
+    size = spec.mode.replicas if autoscale is None else format_replica_range(autoscale)
     return swarmctl("service scale", f"{spec.annotations.name}={size}")
 
 

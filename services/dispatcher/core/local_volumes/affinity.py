@@ -25,6 +25,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 from swarmbus.kit.model.data_mounts import DataMount, get_node_template_fields, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_up, is_task_active
+from swarmbus.kit.model.networking.ingress import has_fixed_host_port
 from swarmbus.kit.model.objects import (
     Cluster,
     LocalVolume,
@@ -46,7 +47,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
     is_global,
 )
-from swarmbus.kit.model.states import Availability, MountType, NodeState, PublishMode, TaskState, UpdateOrder
+from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
     SLOT_SUFFIX,
     UNKNOWN_NODE,
@@ -141,7 +142,7 @@ def can_overlap_on_volumes(view: StoreView, service: Service, slot: SlotKey) -> 
     spec = service.spec
     if isinstance(slot, str) or not is_tied_to_volume(view, service, slot, spec):
         return True
-    has_host_port = any(port.publish_mode is PublishMode.HOST and port.published_port for port in spec.endpoint.ports)
+    has_host_port = has_fixed_host_port(spec.endpoint)
     has_limit = spec.task.placement.max_replicas or spec.task.resources.reservations != Resources()
     if has_host_port or has_limit or spreads_replicas(spec) or max_concurrent_tasks(spec) <= 1:
         return False

@@ -60,7 +60,7 @@ from swarmbus.dispatcher.core.planning.control_loop import (
 )
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
-from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task, is_node_lost
+from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task, is_node_lost, may_still_be_running
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
@@ -513,7 +513,7 @@ class VolumePinningLoop:
         if not bound or self._unreported or self._is_being_restored(view, key) or list_awaited_hosts(view, key):
             return None
         # Ignore tasks on lost nodes, because a user may have abandoned the copy of the volume on such a node.
-        active_users = (task for task in users if is_task_on_node(task) and not is_node_lost(view, task.node_id))
+        active_users = (task for task in users if may_still_be_running(view, task))
         nodes = {task.node_id: None for task in active_users if task.node_id is not None}
         if not nodes and find_stale_volume_copy(view, key, self._nodes.get(key, ())):
             return None

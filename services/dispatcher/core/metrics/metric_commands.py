@@ -15,8 +15,9 @@ from itertools import chain, zip_longest
 
 from swarmbus.kit.messages.service_load import METRIC_COMMANDS_MAX, MetricCommand
 from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.liveness import is_task_running
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.workloads.canary import is_canary_task
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code, is_task_up_to_date
 from swarmbus.kit.state.state import StoreState
@@ -87,7 +88,7 @@ def _get_commands_of_version(view: StoreView, service: Service, task: Task) -> M
 
 
 def _is_serving(view: StoreView, task: Task) -> bool:
-    if task.status.state is not TaskState.RUNNING or task.desired_state > TaskState.COMPLETE or task.node_id is None:
+    if not is_task_running(task) or task.node_id is None:
         return False
     node = view.nodes.get(task.node_id)
     return node is not None and node.status.state in {NodeState.READY, NodeState.UNKNOWN}

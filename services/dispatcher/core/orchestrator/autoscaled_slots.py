@@ -18,9 +18,10 @@ from swarmbus.dispatcher.core.planning.control_loop import (
     SlotKey,
 )
 from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
+from swarmbus.kit.model.networking.ingress import has_fixed_host_port
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import MountType, PublishMode
+from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads import scaling
 from swarmbus.kit.model.workloads.canary import with_stable_spec
 
@@ -56,5 +57,5 @@ def _can_overlap(spec: ServiceSpec) -> bool:
         mount.type is not MountType.TMPFS and not (mount.type is MountType.BIND and mount.read_only)
         for mount in spec.task.container.mounts
     )
-    has_host_port = any(port.publish_mode is PublishMode.HOST and port.published_port for port in spec.endpoint.ports)
+    has_host_port = has_fixed_host_port(spec.endpoint)
     return not has_data and not has_host_port

@@ -75,9 +75,10 @@ from swarmbus.dispatcher.core.tasks.replacement import (
 )
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_task_active, is_task_live, is_task_serving
+from swarmbus.kit.model.networking.ingress import has_fixed_host_port
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Service, Task
 from swarmbus.kit.model.specs import Resources, is_job
-from swarmbus.kit.model.states import Availability, NodeState, PublishMode, TaskState
+from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -271,7 +272,7 @@ def _shares_claims(view: PlannerView, task: Task, other: Task) -> bool:
     template = get_task_spec(view, task)
     if template is None or task.node_id != other.node_id or task.status.state < TaskState.ASSIGNED:
         return False
-    has_port = any(port.publish_mode is PublishMode.HOST and port.published_port for port in template.endpoint.ports)
+    has_port = has_fixed_host_port(template.endpoint)
     has_reservation = template.task.resources.reservations != Resources()
     return has_port or bool(task.volumes) or (has_reservation and task.spec_version != other.spec_version)
 

@@ -38,7 +38,7 @@ from swarmbus.kit.messages.overlay import (
 from swarmbus.kit.model.data_mounts import expand_slot_hostname
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
-from swarmbus.kit.model.liveness import is_node_ready, is_node_up
+from swarmbus.kit.model.liveness import is_node_ready, is_node_up, is_task_running
 from swarmbus.kit.model.networking.ip_addresses import overlay_namespace_address
 from swarmbus.kit.model.networking.network_drivers import is_overlay
 from swarmbus.kit.model.networking.sites import SiteIndex, get_site, is_relay, supports_sites
@@ -424,7 +424,7 @@ def _build_service_entries(view: StoreView, service: Service) -> Iterable[_Servi
 
 
 def _accepts_connections(view: StoreView, task: Task) -> bool:
-    if task.status.state is not TaskState.RUNNING or task.desired_state > TaskState.COMPLETE or task.node_id is None:
+    if not is_task_running(task) or task.node_id is None:
         return False
     node = view.nodes.get(task.node_id)
     return is_node_up(node)

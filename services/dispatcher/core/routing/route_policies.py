@@ -53,7 +53,7 @@ def find_version_port(source: ServiceSpec | SpecVersion, service: Service, port:
     targets = {each.target_port for each in service.spec.endpoint.ports}
     matches = (
         each
-        for each in (effective_port(own, source.annotations.labels) for own in source.endpoint.ports)
+        for each in list_written_ports(source)
         if (each.target_port, each.protocol, each.publish_mode) == (port.target_port, port.protocol, port.publish_mode)
         # An earlier target needs identical options, so that it is never exposed without its own access controls.
         or (each.target_port not in targets and replace(each, target_port=port.target_port) == port)

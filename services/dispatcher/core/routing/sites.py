@@ -19,6 +19,7 @@ from swarmbus.kit.model.networking.sites import (
     supports_sites,
 )
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -112,4 +113,4 @@ def _with_label(node: Node, name: str, value: str) -> Node:
     """Return the node with this label, or without it if the value is empty."""
     annotations = node.spec.annotations
     labels = {key: text for key, text in (annotations.labels | {name: value}).items() if value or key != name}
-    return replace(node, spec=replace(node.spec, annotations=replace(annotations, labels=labels)))
+    return replace(node, spec=replace_labels(node.spec, labels))

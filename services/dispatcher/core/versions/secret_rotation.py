@@ -20,6 +20,7 @@ from typing import TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.object_lookup import find_by_name
 from swarmbus.dispatcher.core.permissions.protection import may_revert_rotation
 from swarmbus.dispatcher.core.versions.canary_transitions import (
     STARTING,
@@ -196,7 +197,7 @@ def _find_rotation[PayloadT: (Secret, Config)](
         return None
     for new in filter(None, map(payloads.get, sorted(kind.used_by(failed.spec) - kind.used_by(before)))):
         earlier = filter(None, map(payloads.get, sorted(kind.used_by(before))))
-        old = next((each for each in earlier if each.name.lower() == new.name.lower()), None)
+        old = find_by_name(earlier, new.name)
         if old is None or new.superseded_by is not None or new.number < old.number:
             continue
         # A rotation writes the new version and the task template in one transaction, and changes nothing else.

@@ -25,6 +25,7 @@ from typing import IO, Final, Self
 from swarmbus.addons.images.archive import encode_tar_entry, encode_tar_symlink
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.specs import Platform
+from swarmbus.kit.model.workloads.image_manifests import get_blob_path
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.packages.build_cache import compute_cache_key, walk_files
@@ -73,7 +74,7 @@ class PackedApplication:
 
     def pack_deferred(self, held: Container[str]) -> None:
         """Complete the archive for a node that has the layers in ``held``. Raises FailedPrecondition."""
-        contents = [{"Config": _get_blob_path(self.image_id), "Layers": list(map(_get_blob_path, self.layer_sizes))}]
+        contents = [{"Config": get_blob_path(self.image_id), "Layers": list(map(get_blob_path, self.layer_sizes))}]
         self._blobs.finish(held, json.dumps(contents).encode())
 
     @contextmanager
@@ -214,7 +215,7 @@ class _BlobWriter:
             if self.deferred.pop(digest, None) or digest not in self.sizes:
                 self.sizes[digest] = content.tell()
                 self.file.seek(self._end)
-                self._write_member(_get_blob_path(digest), content)
+                self._write_member(get_blob_path(digest), content)
                 self._end = self.file.tell()
         return digest
 
@@ -226,7 +227,7 @@ class _BlobWriter:
                     continue
             raise FailedPrecondition(f"the runtime in {tree} was changed during the deployment: deploy again")
         self.file.seek(self._end)
-        self.file.writelines(encode_tar_symlink(_get_blob_path(each), each) for each in self.deferred)
+        self.file.writelines(encode_tar_symlink(get_blob_path(each), each) for each in self.deferred)
         self._write_member("manifest.json", io.BytesIO(manifest))
         self.file.write(bytes(2 * tarfile.BLOCKSIZE))
         self.file.truncate()
@@ -236,7 +237,3 @@ class _BlobWriter:
         member.size = content.seek(0, os.SEEK_END)
         content.seek(0)
         self.file.writelines(encode_tar_entry(member, content))
-
-
-def _get_blob_path(digest: str) -> str:
-    return f"blobs/{digest.replace(':', '/')}"

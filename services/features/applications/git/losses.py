@@ -10,7 +10,8 @@ import re
 from collections.abc import Iterator, Mapping
 
 from swarmbus.kit.model.attachments import list_attachments, without_attachments
-from swarmbus.kit.model.networking.ingress import effective_port, list_hostnames
+from swarmbus.kit.model.networking.ingress import list_hostnames
+from swarmbus.kit.model.networking.port_coverage import list_written_ports
 from swarmbus.kit.model.security.generated_secrets import retain_generated_secrets
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.image_names import split_image
@@ -68,6 +69,6 @@ def _list_settings(spec: ServiceSpec, stored: AppVariables) -> Iterator[tuple[st
     values += [("config", x.target.name.lstrip("/")) for x in container.configs if x.target]
     if not is_app_process(spec) and (tag := split_image(container.image)[1]) != "latest":
         values.append(("image tag", tag))
-    for port in (effective_port(each, spec.annotations.labels) for each in spec.endpoint.ports):
+    for port in list_written_ports(spec):
         values += [("port", str(port.published_port or "")), *(("domain", x) for x in list_hostnames(port.ingress))]
     yield from ((f"{kind} {value}", re.escape(value)) for kind, value in values if value)

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from swarmbus.features.dashboard_access.objects import SERVE_COMMAND, PublishedDashboard
 from swarmbus.kit.errors import InvalidArgument, reject
 from swarmbus.kit.model.networking.exclusive_hostnames import WEB_PORTS, find_hostname_overlap, receives_every_hostname
-from swarmbus.kit.model.networking.ingress import effective_port, list_hostnames
+from swarmbus.kit.model.networking.ingress import list_hostnames
+from swarmbus.kit.model.networking.port_coverage import list_written_ports
 from swarmbus.kit.model.networking.port_sharing import SHARED_PORT_FIELDS, is_port_shareable
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Node, Service
@@ -79,7 +80,7 @@ def list_dashboard_services(services: Iterable[Service]) -> list[Service]:
 
 def read_site(spec: ServiceSpec) -> Site | None:
     """Return a dashboard service's site, or None if an admin has removed its HTTPS port."""
-    for port in (effective_port(each, spec.annotations.labels) for each in spec.endpoint.ports):
+    for port in list_written_ports(spec):
         if (hosts := list_hostnames(port.ingress)) and port.ingress.tls_secret:
             return Site(hosts[0].lower(), port.published_port, port.ingress.tls_secret, port.ingress.tls_auto)
     return None

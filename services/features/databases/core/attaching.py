@@ -225,10 +225,6 @@ def describe_effects(
                 yield f"{name} keeps its own {variable}, {instead}"
 
 
-def is_temporary(database: Database) -> bool:
-    return database.is_preview or database.expires_at is not None
-
-
 def describe_expiry(database: Database, stack: str) -> str:
     """Return a warning if a database can expire while a stack uses it, or an empty string."""
     expires_first = database.expires_at is not None or (database.is_preview and database.stack != stack)

@@ -242,8 +242,11 @@ def _list_cluster_copies(context: IssueContext) -> frozenset[str]:
 
 def _find_missing_job(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
     name, instance = database.name, database.instance
-    is_temporary = database.is_preview or database.expires_at is not None
-    if is_temporary or database.is_stopped or (database.engine is Engine.POSTGRES and database.remote_backup is None):
+    if (
+        database.is_temporary
+        or database.is_stopped
+        or (database.engine is Engine.POSTGRES and database.remote_backup is None)
+    ):
         return
     if is_paused(context.view.cluster, Activity.BACKUPS):
         return
@@ -284,7 +287,7 @@ def _find_newer_volumes(context: IssueContext, server: Service, database: Databa
     # The oldest volume dates the instance, because a replaced member has a new one.
     pinned = filter(None, map(context.view.find_pinned_volume, keys))
     own = min(pinned, key=lambda each: each.held.made_at or float("inf"), default=None)
-    if own is None or database.is_preview or database.expires_at is not None:
+    if own is None or database.is_temporary:
         return
     name, databases = database.name, [each for _, each in context.compute_once(_list_servers)]
     for volume in context.compute_once(_list_unowned_volumes):

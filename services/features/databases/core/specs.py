@@ -128,7 +128,7 @@ def find_database_problems(database: Database, old: Database | None) -> Iterator
         yield Problem(path="extensions", reason="apply only to PostgreSQL")
     if database.is_highly_available and database.engine is not Engine.POSTGRES:
         yield Problem(path="ha", reason="applies only to PostgreSQL", hint="remove it")
-    elif database.is_highly_available and (database.is_preview or database.expires_at is not None):
+    elif database.is_highly_available and database.is_temporary:
         yield Problem(path="ha", reason="does not apply to a database that expires", hint="remove it")
     existing = set() if old is None else set(filter(is_extension_name, old.extensions))
     for extension in sorted({*database.extensions} - ALLOWED_EXTENSIONS - existing):

@@ -71,7 +71,7 @@ async def list_databases(context: Context, file: StackFile, stack: StackState) -
     if stack.is_preview:  # A preview shares only a temporary database that was attached to the preview itself.
         requested = {each.name for each in select_requests(stack.variables)}
         for name, each in existing.items():
-            known[name] = known[name]._replace(is_for_preview=not (name in requested and attaching.is_temporary(each)))
+            known[name] = known[name]._replace(is_for_preview=not (name in requested and each.is_temporary))
     links = [*map(attaching.to_link, (*select_requests(stack.inherited), *select_requests(stack.variables)))]
     processes = (each for each in stack.specs.values() if is_app_process(each))
     # The deployment removes a declared attachment that is no longer in the file, but its data must not be hidden.

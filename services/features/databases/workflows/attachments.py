@@ -92,7 +92,7 @@ async def attach_database(
     if (database := catalog.databases.get(name)) is None:
         raise NotFound(f"database {name!r} not found")
     check_running(database)
-    if not attaching.is_temporary(database):
+    if not database.is_temporary:
         await check_not_preview(context, target.stack, name)
     elif warning := attaching.describe_expiry(database, target.stack):
         context.output.print_to_stderr(f"warning: {warning}")

@@ -59,8 +59,7 @@ async def upload_images(context: Context, database: Database) -> Images:
 
 async def upload_job_image(context: Context, database: Database, *, is_required: bool = True) -> Images:
     """Upload the runtime of a database's backup job, if this user gives it one."""
-    is_permanent = not database.is_preview and database.expires_at is None
-    has_job = is_permanent and (database.remote_backup is not None or database.engine is Engine.VALKEY)
+    has_job = not database.is_temporary and (database.remote_backup is not None or database.engine is Engine.VALKEY)
     with reuse_images({}, may_download=True) as images:
         try:
             if has_job and await context.is_admin():

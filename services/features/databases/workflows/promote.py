@@ -264,7 +264,7 @@ def _check_finished(candidate: Database) -> None:
 
 async def check_replaceable(context: Context, old: Database) -> None:
     """Raise a SwarmError if a database's name can't get another instance."""
-    if old.is_preview or old.expires_at is not None:
+    if old.is_temporary:
         raise FailedPrecondition(f"cannot replace the data of {old.name}, because the database expires")
     if old.remote_backup is not None and await context.is_operator():
         # The job would keep copying the old archive, and the new data would have no remote copy.

@@ -369,7 +369,7 @@ class _DeploymentPlanner:
                 self._notices.append(
                     f"{self._file.name} gets no {request.prefix}_URL, because database {request.name} was not found"
                 )
-            elif source is None or (request not in inherited and attaching.is_temporary(source)):
+            elif source is None or (request not in inherited and source.is_temporary):
                 requests.append(request)
             else:
                 name = self._name_substitute(source)

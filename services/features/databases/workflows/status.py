@@ -306,9 +306,8 @@ def _describe_risks(status: DatabaseStatus, issues: Sequence[Issue], *, may_have
             f"{name} and its backups are both on {status.node}, so they protect against mistakes, but not against the "
             "loss of that host or its disk: run `swarmctl backup enable s3://HOST/BUCKET --kit recovery.kit`"
         )
-    is_temporary = database.is_preview or database.expires_at is not None
     lacks_job = any(each.id.endswith(":backup-job") for each in issues)
     if database.engine is Engine.VALKEY and not (
-        is_temporary or may_have_copy or lacks_job or status.has_cluster_backup
+        database.is_temporary or may_have_copy or lacks_job or status.has_cluster_backup
     ):
         yield f"{name} has no backup yet: an admin can run `swarmctl db backup {name}`"

@@ -12,9 +12,10 @@ from msgspec import Struct
 
 from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec, DockerTemplate
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec
+from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.spec.json import Json, read_object_strictly
+from swarmbus.spec.docker.from_docker import parse_config_spec
+from swarmbus.spec.json import Json
 from swarmbus.web.core.networks import parse_network_spec
 
 _VXLAN_IDS: Final = "com.docker.network.driver.overlay.vxlanid_list"
@@ -83,12 +84,7 @@ class DockerConfig(Struct, frozen=True, kw_only=True):
         return cls(name=body["Spec"]["Name"], spec=body["Spec"])
 
     def convert(self) -> ConfigSpec:
-        with read_object_strictly(self.spec) as body:
-            return ConfigSpec(
-                annotations=Annotations(name=body.get_str("Name"), labels=body.get_str_map("Labels")),
-                data=body.get_base64_bytes("Data"),
-                templating=body.get_object("Templating").get_str("Name"),
-            )
+        return parse_config_spec(self.spec)
 
 
 class DockerSecret(Struct, frozen=True, kw_only=True):

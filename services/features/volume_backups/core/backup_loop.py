@@ -26,6 +26,7 @@ from swarmbus.features.volume_backups.system_tasks import Backup, is_same_reposi
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
+from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
@@ -101,11 +102,10 @@ def is_for_current_repository(view: StoreView, job: Service, task: Task) -> bool
 
 def clear_backup_history(job: Service) -> Service:
     """Return a backup job without the snapshots and the restore test result of its previous repository."""
-    annotations = job.spec.annotations
-    labels = {key: value for key, value in annotations.labels.items() if key != RESTORE_TEST_LABEL}
+    labels = {key: value for key, value in job.spec.annotations.labels.items() if key != RESTORE_TEST_LABEL}
     return replace(
         job,
-        spec=replace(job.spec, annotations=replace(annotations, labels=labels)),
+        spec=replace_labels(job.spec, labels),
         job_status=job.job_status and replace(job.job_status, saved=()),
     )
 

@@ -159,20 +159,15 @@ def _authorize_service_statuses(bounds: StackScope, request: control.StatusesReq
     return replace(request, service_ids=tuple(each.id for each in found))
 
 
-def _authorize_metrics(bounds: StackScope, request: metrics_history.MetricsRequest) -> metrics_history.MetricsRequest:
+def _authorize_services[RequestT: (metrics_history.MetricsRequest, task_reports.TaskReportsRequest)](
+    bounds: StackScope, request: RequestT
+) -> RequestT:
     found = (bounds.find("service", bounds.inventory.services, each) for each in request.services)
     return replace(request, services=tuple(each.id for each in found))
 
 
 def _filter_metrics(bounds: StackScope, reply: metrics_history.MetricsReply) -> metrics_history.MetricsReply:
     return replace(reply, services=tuple(each for each in reply.services if each.service_id in bounds.own_services))
-
-
-def _authorize_task_reports(
-    bounds: StackScope, request: task_reports.TaskReportsRequest
-) -> task_reports.TaskReportsRequest:
-    found = (bounds.find("service", bounds.inventory.services, each) for each in request.services)
-    return replace(request, services=tuple(each.id for each in found))
 
 
 def _filter_task_reports(bounds: StackScope, reply: task_reports.TaskReportsReply) -> task_reports.TaskReportsReply:
@@ -379,8 +374,8 @@ RULES: dict[str, StackAccessRule | None] = {
     control.REMOVE_SERVICE.name: StackAccessRule(check=_resolve_service),
     deployments.CHECK_DEPLOYMENT.name: StackAccessRule(reads=("secrets", "configs"), check=_authorize_deployment),
     control.SERVICE_STATUSES.name: StackAccessRule(check=_authorize_service_statuses),
-    metrics_history.METRICS.name: StackAccessRule(check=_authorize_metrics, filter_reply=_filter_metrics),
-    task_reports.TASK_REPORTS.name: StackAccessRule(check=_authorize_task_reports, filter_reply=_filter_task_reports),
+    metrics_history.METRICS.name: StackAccessRule(check=_authorize_services, filter_reply=_filter_metrics),
+    task_reports.TASK_REPORTS.name: StackAccessRule(check=_authorize_services, filter_reply=_filter_task_reports),
     control.LIST_TASKS.name: StackAccessRule(check=_restrict_task_list_request),
     control.COUNT_TASKS.name: StackAccessRule(),
     control.GET_TASK.name: StackAccessRule(reads=_TASKS, check=_authorize_get_task),

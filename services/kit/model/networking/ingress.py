@@ -15,7 +15,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import InvalidArgument, Problem
-from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
+from swarmbus.kit.model.specs import EndpointSpec, HttpConfig, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, ProxyVersion, PublishMode
 from swarmbus.kit.model.syntax.value_parsing import (
     parse_bool,
@@ -344,3 +344,8 @@ def _lowercase_hostnames(names: tuple[str, ...]) -> frozenset[str]:
     that port.
     """
     return frozenset(map(str.lower, names))
+
+
+def has_fixed_host_port(endpoint: EndpointSpec) -> bool:
+    """Return whether a task binds a port that no other task on its node can have."""
+    return any(port.publish_mode is PublishMode.HOST and port.published_port for port in endpoint.ports)

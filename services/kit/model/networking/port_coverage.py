@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.port_policies import list_access_controls
+from swarmbus.kit.model.objects import SpecVersion
 from swarmbus.kit.model.specs import HttpConfig, IngressConfig, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, PublishMode
 
@@ -27,7 +28,7 @@ _CREDENTIAL_HEADERS: Final = frozenset({"authorization", "cookie", "set-cookie"}
 """An application verifies these itself, and a webhook may need them."""
 
 
-def list_written_ports(spec: ServiceSpec) -> list[PortConfig]:
+def list_written_ports(spec: ServiceSpec | SpecVersion) -> list[PortConfig]:
     """Return a stored spec's ports with only their own options and labels."""
     return [effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports]
 

@@ -12,10 +12,9 @@ from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Final
 
-from msgspec.structs import replace
-
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.admin_only import AdminOnly
+from swarmbus.kit.model.spec_edits import replace_container, replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL, without_app_variables
@@ -79,8 +78,7 @@ def with_values(spec: ServiceSpec, values: Mapping[str, str], generated: Collect
     env = (*container.env, *(f"{name}={value}" for name, value in values.items() if name not in defined))
     if generated:
         labels = {**labels, GENERATED_LABEL: " ".join(sorted({*generated, *_list_generated_names(spec)}))}
-    task = replace(spec.task, container=replace(container, env=env))
-    return replace(spec, annotations=replace(spec.annotations, labels=labels), task=task)
+    return replace_labels(replace_container(spec, env=env), labels)
 
 
 def _list_generated_names(spec: ServiceSpec) -> list[str]:

@@ -6,7 +6,7 @@ import re
 from itertools import pairwise
 from typing import Final
 
-from swarmbus.kit.model.networking.ingress import effective_port
+from swarmbus.kit.model.networking.port_coverage import list_written_ports
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
@@ -102,7 +102,7 @@ def _check_target(problems: Problems, path: str, spec: ServiceSpec, target: Scal
 
 def has_counted_port(spec: ServiceSpec) -> bool:
     """Return whether a service has a port whose requests gateways can count and hold."""
-    ports = (effective_port(port, spec.annotations.labels) for port in spec.endpoint.ports)
+    ports = list_written_ports(spec)
     return any(
         port.protocol is Protocol.TCP
         and port.publish_mode is PublishMode.INGRESS

@@ -15,6 +15,7 @@ from typing import Final, Self
 
 from msgspec.structs import replace
 
+from swarmbus.kit.model.spec_edits import replace_container, replace_labels
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.value import Value
@@ -128,8 +129,7 @@ def escape_template(text: str) -> str:
 
 
 def _with_labels_and_env(spec: ServiceSpec, labels: dict[str, str], env: tuple[str, ...]) -> ServiceSpec:
-    task = replace(spec.task, container=replace(spec.task.container, env=env))
-    return replace(spec, annotations=replace(spec.annotations, labels=labels), task=task)
+    return replace_labels(replace_container(spec, env=env), labels)
 
 
 Changes = Mapping[str, str | None]

@@ -5,6 +5,7 @@ The encoding must never change. Services refer to an image by its manifest's dig
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Iterable
 from typing import Final, NamedTuple
@@ -33,3 +34,11 @@ def encode_manifest(config: BlobDescriptor, layers: Iterable[BlobDescriptor]) ->
 
 def _describe_blob(blob: BlobDescriptor, media_type: str) -> dict[str, str | int]:
     return {"mediaType": media_type, "digest": blob.digest, "size": blob.size_bytes}
+
+
+def compute_digest(content: bytes) -> str:
+    return f"sha256:{hashlib.sha256(content).hexdigest()}"
+
+
+def get_blob_path(digest: str) -> str:
+    return f"blobs/{digest.replace(':', '/')}"

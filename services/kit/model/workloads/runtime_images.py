@@ -12,7 +12,6 @@ Invariants:
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -23,7 +22,7 @@ import msgspec
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, split_image
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, encode_manifest
+from swarmbus.kit.model.workloads.image_manifests import BlobDescriptor, compute_digest, encode_manifest
 
 RUNTIME_NAMESPACE: Final = "swarmbus-runtimes"
 """The directory of a runtime image's repository, after the stack's name if there is one."""
@@ -70,13 +69,13 @@ class RuntimeImage(Value, frozen=True, kw_only=True):
 
     def compute_id(self) -> str:
         """Return the digest of the image's config."""
-        return _compute_digest(self.encode_config())
+        return compute_digest(self.encode_config())
 
     def compute_digest(self) -> str:
         """Return the digest that an image store gives the image's manifest."""
         config = self.encode_config()
         layers = [BlobDescriptor(each.digest, each.size_bytes) for each in self.list_packages()]
-        return _compute_digest(encode_manifest(BlobDescriptor(_compute_digest(config), len(config)), layers))
+        return compute_digest(encode_manifest(BlobDescriptor(compute_digest(config), len(config)), layers))
 
     def _walk_packages(self) -> Iterator[RuntimePackage]:
         for architecture in sorted(self.runtimes):
@@ -98,7 +97,3 @@ def needs_runtimes(task: TaskSpec) -> bool:
 def build_runtime_env_vars(paths: Mapping[str, object]) -> dict[str, str]:
     """Return a variable with the path of each runtime, such as SWARMBUS_RUNTIME_TOOLS."""
     return {f"{_VARIABLE_PREFIX}{name.upper()}": str(path) for name, path in paths.items()}
-
-
-def _compute_digest(content: bytes) -> str:
-    return f"sha256:{hashlib.sha256(content).hexdigest()}"

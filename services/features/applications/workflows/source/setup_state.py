@@ -20,7 +20,7 @@ from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, list
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
 from swarmbus.kit.model.objects import Endpoint, Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
-from swarmbus.kit.model.security.generated_secrets import retain_generated_secrets
+from swarmbus.kit.model.security.generated_secrets import collect_variables, retain_generated_secrets
 from swarmbus.kit.model.spec_edits import replace_ports
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
@@ -42,7 +42,7 @@ def collect_environment(file: StackFile, stack: StackState, commands: Mapping[st
     """Return the variables that the processes get without attachments, including those that their commands set."""
     deployed = [each for each in stack.specs.values() if is_app_process(each)]
     specs = [retain_generated_secrets(each, deployed) for each in file.services if is_app_process(each)]
-    own = dict(entry.partition("=")[::2] for spec in specs for entry in spec.task.container.env)
+    own = collect_variables(specs)
     inline = dict(found for line in commands.values() for found in _ASSIGNMENT.findall(line) if "$" not in found[1])
     return {**own, **stack.variables.environment, **inline}
 
