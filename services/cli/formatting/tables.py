@@ -12,6 +12,7 @@ from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Cluster, Node, Service, Task
+from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.states import Availability, PublishMode, Reachability, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
 from swarmbus.kit.model.status.short_references import SHORT_ID
@@ -126,7 +127,7 @@ def format_image_or_command(task: specs.TaskSpec, *, no_trunc: bool) -> str:
     if image := task.container.image:
         _, tag, digest = split_image(image)
         return image.removesuffix(f"@{digest}") if tag and not no_trunc else image
-    command = shlex.join((*task.container.command, *task.container.args))
+    command = shlex.join(get_argv(task.container))
     text = f"{task.driver}: {command}" if command else task.driver
     return text if no_trunc or len(text) <= RUNS_MAX else text[: RUNS_MAX - 1] + "…"
 

@@ -425,6 +425,11 @@ class ServiceSpec(Value, frozen=True, kw_only=True):
     """Shell commands that print a number, by metric name. They run in one of the tasks. Not in SwarmKit."""
 
 
+def get_argv(container: ContainerSpec) -> tuple[str, ...]:
+    """Return the command, followed by its arguments."""
+    return (*container.command, *container.args)
+
+
 def is_job(spec: ServiceSpec) -> bool:
     """Return whether a service's tasks run to completion."""
     return isinstance(spec.mode, ReplicatedJob | GlobalJob)

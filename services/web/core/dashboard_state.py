@@ -19,7 +19,7 @@ from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_spec_stack
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.security.host_access import service_host_access
-from swarmbus.kit.model.specs import PortConfig, Resources, is_job
+from swarmbus.kit.model.specs import PortConfig, Resources, get_argv, is_job
 from swarmbus.kit.model.states import Reachability, TaskState
 from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_node, summarize_service
@@ -211,7 +211,7 @@ def _service_to_json(
     ports = service.endpoint.ports if service.endpoint is not None else spec.endpoint.ports
     container = spec.task.container
     update = service.update_status
-    argv = (*container.command, *container.args) if show_arguments else container.command[:1]
+    argv = get_argv(container) if show_arguments else container.command[:1]
     unsteady = sum(each["state"] == "running" and each["standing"] == health_summary.BAD for _, each in tasks)
     running = max(0, status.running - unsteady - (status.unknown if lacks_data else 0))
     health, why = summarize_service(service, replace(status, running=running), issues)

@@ -34,7 +34,7 @@ from swarmbus.agent.drivers.task_network import (
 )
 from swarmbus.agent.drivers.task_ports import ChosenPort, build_port_env_vars, port_numbers_by_name
 from swarmbus.agent.taskd.records import User
-from swarmbus.kit.model.specs import ContainerSpec, Mount, Ulimit
+from swarmbus.kit.model.specs import ContainerSpec, Mount, Ulimit, get_argv
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
@@ -85,7 +85,7 @@ def check_task_supported(bundle: TaskBundle) -> None:
         raise Rejected(
             f"container.image: {container.image!r} must be a directory on this node that contains a root file system"
         )
-    if not (*container.command, *container.args):
+    if not get_argv(container):
         raise Rejected("the oci driver needs a command")
     for index, limit in enumerate(container.ulimits):
         check_limit_name(f"container.ulimits[{index}]", limit.name)

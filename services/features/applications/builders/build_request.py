@@ -22,7 +22,7 @@ from swarmbus.features.applications.detection.procfile import (
     read_packages,
 )
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.operations.packages.build_cache import get_cache_directory
 from swarmbus.spec.stack.build import ImageBuildOptions
@@ -39,7 +39,7 @@ def create_build_request(
 ) -> BuildRequest:
     folder = build.folder
     assert folder is not None, "the caller selects the builds of native processes"
-    commands = [(*each.task.container.command, *each.task.container.args) for each in owners]
+    commands = [get_argv(each.task.container) for each in owners]
     lines = [extract_shell_line(argv) or shlex.join(argv) for argv in commands]
     command, include = build.command or read_build_command(folder), build.include
     packages = build.packages or read_packages(folder, lines)

@@ -23,7 +23,7 @@ from swarmbus.features.applications.detection.python import (
 from swarmbus.features.releases.interface.values import HintScope, SettingsReport
 from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.published_addresses import PublishedAddress
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, host_script, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_variables import is_app_process
@@ -76,14 +76,14 @@ def may_run_django(spec: ServiceSpec, *, is_built: bool = False) -> bool:
     """Return whether a release reads a service's settings. It runs no command in the images of other programs."""
     container = spec.task.container
     is_own = is_built or is_app_process(spec)
-    has_sign = any(map(_SERVER.search, (*container.command, *container.args))) or any(
+    has_sign = any(map(_SERVER.search, get_argv(container))) or any(
         each.startswith("DJANGO_") for each in container.env
     )
     return bool(spec.endpoint.ports) and spec.task.driver != "fake" and (is_own or has_sign)
 
 
 def has_django_command(spec: ServiceSpec) -> bool:
-    argv = (*spec.task.container.command, *spec.task.container.args)
+    argv = get_argv(spec.task.container)
     return bool(spec.endpoint.ports) and any(re.search(r"\w\.[wa]sgi\b|manage\.py", each) for each in argv)
 
 

@@ -20,7 +20,7 @@ from swarmbus.features.applications.detection.python_packages import find_missin
 from swarmbus.features.releases.interface.attachments import RECIPE_KINDS, DatabaseKind
 from swarmbus.features.releases.interface.values import SEARCHED_LINES, HintScope
 from swarmbus.kit.model.attachments import Attachment, list_attachments
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_variables import (
@@ -98,7 +98,7 @@ def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = H
 
 def list_fixed_port_hints(spec: ServiceSpec, status: str) -> Iterator[str]:
     """Yield the command for a native Node.js or Python server that never accepted a connection."""
-    command = " ".join((*spec.task.container.command, *spec.task.container.args))
+    command = " ".join(get_argv(spec.task.container))
     runs_node = spec.task.driver == "process" and re.search(r"\b(?:node|npm|npx|yarn|pnpm|tsx)\b", command)
     runs_python = spec.task.driver == "process" and _PYTHON_SERVER.search(command)
     if not (runs_node or runs_python):

@@ -21,6 +21,7 @@ from swarmbus.kit.model import specs
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service
+from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_requested_pinning, get_volume_key
@@ -76,7 +77,7 @@ def build_one_off_command(source: specs.ServiceSpec, command: Sequence[str]) -> 
     A single argument that contains spaces is a shell command line.
     """
     is_line = len(command) == 1 and len(command[0].split()) > 1
-    links, own = split_links((*source.task.container.command, *source.task.container.args))
+    links, own = split_links(get_argv(source.task.container))
     *shell, script = own or ("",)
     setup = script.rpartition("\n")[0] if tuple(shell) == parse_procfile_command("")[:-1] else ""
     if not setup and not is_line:

@@ -16,7 +16,7 @@ from swarmbus.features.applications.detection.node_workspaces import find_enclos
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.networking.port_policies import format_access_options
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import RELEASE, escape_template
 from swarmbus.kit.model.workloads.persistent_paths import split_links
@@ -120,7 +120,7 @@ def find_packages_process(directory: Path, app: str, deployed: Iterable[ServiceS
     """Return the ``packages`` line as a process, if a deployed process of that name runs the same program."""
     line = read_procfile_lines(directory).get(PACKAGES)
     for each in (spec.task.container for spec in deployed if spec.annotations.name == f"{app}_{PACKAGES}"):
-        if line and (extract_shell_line((*each.command, *each.args)) or "").split()[:1] == line.split()[:1]:
+        if line and (extract_shell_line(get_argv(each)) or "").split()[:1] == line.split()[:1]:
             return {PACKAGES: line}
     return {}
 

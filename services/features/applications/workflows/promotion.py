@@ -12,7 +12,7 @@ from swarmbus.features.applications.workflows.settings import check_not_deployin
 from swarmbus.features.releases.interface.deploying import Deployment, release_build
 from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, find_current_release
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, split_image
 from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
@@ -127,7 +127,7 @@ async def _runs_release_variable(context: Context, app: str, processes: Processe
         return False
     command = (await fetch_variables(context.client, app)).environment.get(RELEASE_COMMAND, "").strip()
     container = processes[RELEASE].task.container
-    return bool(command) and any(each.strip().endswith(command) for each in (*container.command, *container.args)[-1:])
+    return bool(command) and any(each.strip().endswith(command) for each in get_argv(container)[-1:])
 
 
 async def _with_own_image(

@@ -21,7 +21,7 @@ from swarmbus.dispatcher.core.control.adapted_services import (
 )
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, is_global, is_job
+from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, get_argv, is_global, is_job
 from swarmbus.kit.model.states import DependencyCondition, MountType, RestartCondition, TaskState
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import recognize_database
@@ -128,7 +128,7 @@ def _iter_hosts(spec: ServiceSpec, files: Mapping[str, bytes]) -> Iterator[str]:
     container = spec.task.container
     ids = (*(each.secret_id for each in container.secrets), *(each.config_id for each in container.configs))
     contents = (files.get(each, b"").decode(errors="replace") for each in ids)
-    for text in (*container.env, " ".join((*container.command, *container.args)), *contents):
+    for text in (*container.env, " ".join(get_argv(container)), *contents):
         yield from ((after or before).removeprefix("tasks.") for after, before in _HOST.findall(text.lower()))
 
 

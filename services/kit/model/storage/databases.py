@@ -15,7 +15,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
+from swarmbus.kit.model.specs import ContainerSpec, TaskSpec, get_argv
 from swarmbus.kit.model.syntax.image_names import split_image
 
 POSTGRESQL: Final = "PostgreSQL"
@@ -88,7 +88,7 @@ class DatabaseServer(NamedTuple):
 def recognize_database(task: TaskSpec) -> DatabaseServer | None:
     """Return the database server that a task runs, judged by its command, its image, or its health check."""
     container = task.container
-    arguments = (*container.command, *container.args)
+    arguments = get_argv(container)
     commands = list(_split_commands(arguments))
     image = split_image(container.image)[0].rpartition("/")[2]
     runs_entrypoint = not container.command and (not arguments or arguments[0].startswith("-"))

@@ -28,6 +28,7 @@ from swarmbus.kit.model.networking.network_rules import (
     check_task_networks,
 )
 from swarmbus.kit.model.problems import Problems, format_variable_name
+from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.states import DataPlane, EndpointMode, MountType, Protocol, PublishMode
 from swarmbus.kit.model.storage.local_volumes import check_pin_label
 from swarmbus.kit.model.storage.volume_copies import check_volume_copy_settings
@@ -341,7 +342,7 @@ def _with_cluster_volumes_as_binds(container: specs.ContainerSpec) -> specs.Cont
 def _check_driver_requirements(problems: Problems, path: str, task: specs.TaskSpec) -> None:
     """Check that the task has the command or image that its driver requires."""
     container = task.container
-    if task.driver == "process" and not (*container.command, *container.args):
+    if task.driver == "process" and not get_argv(container):
         problems.add(f"{path}.container.command", "the process driver needs a command", hint="specify it after --")
     if task.driver == "process" and container.image and not is_in_builtin_registry(container.image):
         hint = "remove the image or use the docker driver; to upload an application, use `build` in a stack file"
@@ -356,7 +357,7 @@ def _check_driver_requirements(problems: Problems, path: str, task: specs.TaskSp
                 container.image,
                 "the oci driver runs a directory on the node",
             )
-        if not (*container.command, *container.args):
+        if not get_argv(container):
             problems.add(
                 f"{path}.container.command", "the oci driver needs a command", hint="specify it after the directory"
             )

@@ -21,7 +21,7 @@ from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.objects_part import ObjectsPart, has_temporary_label
 from swarmbus.kit.model.previous_release.undeclared_tasks import recognize_command
-from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
+from swarmbus.kit.model.specs import ServiceSpec, TaskSpec, get_argv
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volume_mounts, get_volume_key
 from swarmbus.kit.model.task_declarations import (
     DECLARATION_LABEL,
@@ -78,7 +78,7 @@ def redeclare_system_task(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
     fresh = update_declaration(old, new, kind.with_node(find_required_node(new.task)))
     # The parameters of a kind repeat its arguments. Without any, only the name of the swarmctl subcommand matters.
     end = None if kind.__struct_fields__ else 3
-    before, after = (((*x.container.command, *x.container.args)[:end], x.copies) for x in (old.task, new.task))
+    before, after = ((get_argv(x.container)[:end], x.copies) for x in (old.task, new.task))
     if fresh is not new and before != after:
         raise InvalidArgument(
             f"cannot change the command or volume of system service {old.annotations.name}: "

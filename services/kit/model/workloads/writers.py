@@ -19,7 +19,7 @@ import re
 from typing import Final, NamedTuple
 
 from swarmbus.kit.model.objects import SpecVersion
-from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec, is_job
+from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec, get_argv, is_job
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.databases import guess_engine, recognize_database
 from swarmbus.kit.model.storage.local_volumes import DOCKER, get_requested_pinning, get_volume_engine, list_source_names
@@ -162,7 +162,7 @@ def is_same_program(one: Template, other: Template) -> bool:
 
     def identify(template: Template) -> tuple[object, ...]:
         container = template.task.container
-        return split_image(container.image)[0], (*container.command, *container.args)
+        return split_image(container.image)[0], get_argv(container)
 
     return identify(one) == identify(other)
 

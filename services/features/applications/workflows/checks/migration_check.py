@@ -11,6 +11,7 @@ from swarmbus.features.applications.detection.procfile import extract_shell_line
 from swarmbus.features.releases.interface.values import HintScope
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.liveness import is_task_serving
+from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
@@ -28,7 +29,7 @@ async def list_migration_warnings(context: Context, stack: str, scope: HintScope
             if (task := min(running, key=lambda each: each.meta.created_at, default=None)) is None:
                 continue
             container = service.spec.task.container
-            command = extract_shell_line((*container.command, *container.args)) or ""
+            command = extract_shell_line(get_argv(container)) or ""
             lines = [each[:LINE_LENGTH_MAX] for each in await context.client.last_log_lines(task.id, _SEARCHED_LINES)]
             # In a full log, the first lines may be from long after the start.
             if has_failed_migration(command if len(lines) < _SEARCHED_LINES else "", lines):

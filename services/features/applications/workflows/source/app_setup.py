@@ -52,6 +52,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, is_app_process
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, find_site
@@ -206,7 +207,7 @@ async def _plan(
         return SetupPlan(), StackState(file.name, {}, AppVariables()), 0
     commands = dict(app.programs)
     for spec in () if commands else processes:
-        argv = (*spec.task.container.command, *spec.task.container.args)
+        argv = get_argv(spec.task.container)
         commands[spec.annotations.name.removeprefix(f"{file.name}_")] = extract_shell_line(argv) or " ".join(argv)
     existing = await list_stack_services(context, file.name)
     stack = await StackState.fetch(context, file, existing, is_preview=options.ttl is not None)
