@@ -50,7 +50,7 @@ from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND, StoreO
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.images.push import build_image_store_spec
-from tests.shell.permissions.test_system_objects import create, denial, named
+from tests.shell.permissions.test_system_objects import create, denial, named, update
 from tests.support.components.image_nodes import served
 
 OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_at=2e9)
@@ -167,6 +167,21 @@ def test_confined_process_cannot_use_image_just_because_container_in_its_stack_d
     external = f"127.0.0.1:5000/web:1@{DIGEST}"
     other = service(external, "site_old")
     assert "is not an application in one of" in denial(create(confined(external)), other, user=user)
+
+
+@pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
+@pytest.mark.parametrize("current", ["second first", None], ids=["previous release", "this release"])
+def test_operator_can_roll_back_to_spec_with_version_labels(user: User, current: str | None) -> None:
+    network = Network(id="n1", spec=NetworkSpec(annotations=named("site_net"), driver=DriverConfig(name="overlay")))
+
+    def build_spec(versions: str | None, command: str = "./run") -> ServiceSpec:
+        spec = confined(command=(command,), labels=versions and {"swarmbus.versions": versions}).spec
+        return replace(spec, task=replace(spec.task, networks=(NetworkAttachmentConfig(target=network.id),)))
+
+    app = Service(id="id-site_app", spec=build_spec(current, "./new"), previous_spec=build_spec("first"))
+    assert not denial(update("site_app", rollback=True), app, network, user=user)
+    assert not denial(update("site_app", spec=app.previous_spec), app, network, user=user)
+    assert "upgrade swarmctl" in denial(update("site_app", spec=build_spec("other")), app, network, user=user)
 
 
 @pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
