@@ -50,8 +50,8 @@ class ElectionTracker(Struct):
     _round: int = 0
     _requested_at: float = float("-inf")
     _defer_until: float = float("-inf")
-    _grants: dict[NodeId, ReportedState | None] = field(default_factory=dict)
-    _votes: dict[NodeId, ReportedState | None] = field(default_factory=dict)
+    _grants: dict[NodeId, ReportedState] = field(default_factory=dict)
+    _votes: dict[NodeId, ReportedState] = field(default_factory=dict)
     _counted: set[NodeId] = field(default_factory=set)
     """The members whose votes have been passed to pysyncobj."""
 
@@ -74,7 +74,7 @@ class ElectionTracker(Struct):
             weighs=True,
         )
 
-    def count_pre_vote(self, voter: NodeId, round_: int, memory: ReportedState | None) -> None:
+    def count_pre_vote(self, voter: NodeId, round_: int, memory: ReportedState) -> None:
         if round_ == self._round:
             self._grants[voter] = memory
 
@@ -120,7 +120,7 @@ class ElectionTracker(Struct):
     def count_vote(
         self,
         voter: NodeId,
-        memory: ReportedState | None,
+        memory: ReportedState,
         me: NodeId,
         mine: ReportedState,
         members: Mapping[NodeId, str],

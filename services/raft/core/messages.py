@@ -6,6 +6,8 @@ connection. All state that a response depends on is synced to disk before the re
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
 from swarmbus.raft.core.entries import Entry
@@ -29,7 +31,7 @@ class Hello(Message, tag=1, frozen=True):
     version: int = 0
     """The state version at ``applied_index``."""
     supports_idle: bool = False
-    """Whether the sender supports the idle periods that a leader announces in ``Append.rest_ms``."""
+    """Always set. Without it, a 0.5.0 leader announces no idle periods in ``Append.rest_ms``."""
     memory: ReportedState | None = None
     """The sender's handshake counters and log positions, which are used to detect stale state.
 
@@ -85,18 +87,15 @@ class VoteRequest(Message, tag=4, frozen=True):
     last_index: int
     last_term: int
     transfer: bool
-    weighs: bool = False
-    """Whether the candidate checks the voters' handshake counters for stale state when it counts votes.
-
-    A member with stale state votes only for a candidate that does.
-    """
+    weighs: Literal[True]
+    """The candidate checks its voters for stale state. Otherwise, a stale member's vote could elect it."""
 
 
 class Vote(Message, tag=5, frozen=True):
     """A granted vote. A member that rejects a vote request sends no response."""
 
     term: int
-    memory: ReportedState | None = None
+    memory: ReportedState
 
 
 class TimeoutNow(Message, tag=6, frozen=True):
@@ -112,14 +111,14 @@ class PreVoteRequest(Message, tag=7, frozen=True):
     last_index: int
     last_term: int
     round: int
-    weighs: bool = False
+    weighs: Literal[True]
 
 
 class PreVote(Message, tag=8, frozen=True):
     """A granted pre-vote for the given round."""
 
     round: int
-    memory: ReportedState | None = None
+    memory: ReportedState
 
 
 class ReadPing(Message, tag=9, frozen=True):

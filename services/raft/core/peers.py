@@ -51,7 +51,6 @@ class _PeerState(Struct):
     runs: dict[str, _PeerProcess] = {}
     duplicate_at: float = float("-inf")
     """The time of the last message from a process that kept running after a newer process started as the same member."""
-    supports_idle: bool = False
     memory: ReportedState | None = None
     is_doubted: bool = False
     """Whether this member's record of the peer is newer than the peer's own report, which suggests that the peer has
@@ -93,7 +92,7 @@ class PeerTracker:
             peer.duplicate_at = now
         if len(peer.runs) > RUNS_MAX:
             del peer.runs[min(peer.runs, key=lambda each: peer.runs[each].first_at)]
-        peer.incarnation, peer.run, peer.supports_idle = hello.incarnation, hello.run, hello.supports_idle
+        peer.incarnation, peer.run = hello.incarnation, hello.run
         peer.memory = hello.memory
         return fresh
 
@@ -121,15 +120,6 @@ class PeerTracker:
         """Return whether a peer reports that it has stale state."""
         peer = self._peers.get(node_id)
         return peer is not None and peer.memory is not None and peer.memory.is_older
-
-    def note_link_lost(self, node_id: NodeId) -> None:
-        """Clear a peer's idle support when its link is lost, because the peer may reconnect with a different release."""
-        if node_id in self._peers:
-            self._peers[node_id].supports_idle = False
-
-    def supports_idle_heartbeats(self, node_id: NodeId) -> bool:
-        """Return whether a peer supports the idle periods that a leader announces."""
-        return node_id in self._peers and self._peers[node_id].supports_idle
 
     def reachability(self, node_id: NodeId, now: float) -> Reachability:
         peer = self._peers.get(node_id)

@@ -151,13 +151,10 @@ class HandshakeCounters:
 
 
 class VoteTally(Struct, frozen=True):
-    """The votes for a candidate.
-
-    Each has the voter's reported state, or None if the voter's release has no handshake counters.
-    """
+    """The votes for a candidate, each with the voter's reported state."""
 
     me: NodeId
-    votes: Mapping[NodeId, ReportedState | None]
+    votes: Mapping[NodeId, ReportedState]
 
     def wins_election(self, members: Mapping[NodeId, str]) -> bool:
         """Return whether these votes elect the candidate. ``members`` maps node IDs to log directory IDs.
@@ -179,11 +176,10 @@ class VoteTally(Struct, frozen=True):
         return {
             voter
             for voter, memory in reported.items()
-            if memory is None
-            or not (
+            if not (
                 memory.is_older
                 or any(
-                    theirs is not None and peer_reports_data_loss(theirs, members[them], memory, members[voter])
+                    peer_reports_data_loss(theirs, members[them], memory, members[voter])
                     for them, theirs in reported.items()
                     if them != voter
                 )

@@ -259,7 +259,6 @@ class Member(MemberContext):
         self._linked_at.pop(peer, None)
         self.counter_file.counters.record_disconnect(self.peers.incarnation(peer))
         self.outbox.reset_inflight(peer)
-        self.peers.note_link_lost(peer)
         self.consensus.on_peer_disconnected(peer)
         if peer == self._known_leader:
             self.reading.on_leader_lost()
@@ -370,9 +369,6 @@ class Member(MemberContext):
             for peer in self.other_member_ids:
                 self.outbox.hold_until_log_synced(peer, request)
         return False
-
-    def supports_idle_heartbeats(self, node_id: NodeId) -> bool:
-        return self.peers.supports_idle_heartbeats(node_id)
 
     def now(self) -> float:
         return self.clock.monotonic()

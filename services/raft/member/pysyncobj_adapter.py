@@ -138,9 +138,6 @@ class ConsensusCallbacks(Protocol):
     def is_connected_to(self, node_id: NodeId) -> bool:
         """Return whether the link to a peer is up."""
 
-    def supports_idle_heartbeats(self, node_id: NodeId) -> bool:
-        """Return whether a peer extends its election timeout when the leader announces an idle interval."""
-
     def now(self) -> float:
         """Return monotonic seconds."""
 
@@ -271,13 +268,13 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj has no type annotat
         super()._SyncObj__sendAppendEntries()
 
     def _is_cluster_idle(self) -> bool:
-        """Return whether the entire log is committed, and all reachable peers have it and support idle intervals."""
+        """Return whether the entire log is committed, and all reachable peers have it."""
         last = self._log.entries.last_index
         return (
             self.raftCommitIndex == last
             and not self.readonlyNodes
             and all(
-                self._SyncObj__raftMatchIndex[node] == last and self._owner.supports_idle_heartbeats(NodeId(node.id))
+                self._SyncObj__raftMatchIndex[node] == last
                 for node in self._SyncObj__otherNodes & self._SyncObj__connectedNodes
             )
         )

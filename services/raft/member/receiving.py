@@ -228,13 +228,11 @@ class IncomingMessageHandler:
         member = self._member
         match message:
             case messages.PreVoteRequest():
-                if self._stale_state.may_vote(weighs=message.weighs):
-                    self._handle_pre_vote_request(sender, message, now)
+                self._handle_pre_vote_request(sender, message, now)
             case messages.PreVote():
                 member.elections.count_pre_vote(sender, message.round, message.memory)
             case messages.VoteRequest():
-                is_considered = member.elections.accepts_vote_request(message, member.voter_state, now)
-                if is_considered and self._stale_state.may_vote(weighs=message.weighs):
+                if member.elections.accepts_vote_request(message, member.voter_state, now):
                     self._handle_vote_request(sender, message)
             case messages.Vote():
                 self._count_vote(sender, message)

@@ -120,14 +120,6 @@ class StaleStateRecovery:
             return True
         return isinstance(message, messages.Ack) and member.elections.is_unanimous(member.me, member.member_ids)
 
-    def may_vote(self, *, weighs: bool) -> bool:
-        """Return whether this member can vote for a candidate.
-
-        ``weighs`` is whether the candidate checks its voters for stale state. A stale member can vote only for a
-        candidate that does.
-        """
-        return weighs or not self._member.is_stale
-
     def record_vote_while_stale(self, term: int) -> None:
         """Record the term of a vote that this member cast while its state was stale."""
         if self._member.is_stale:

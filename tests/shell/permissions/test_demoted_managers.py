@@ -80,7 +80,7 @@ def test_raft_ignores_former_managers_and_sends_snapshots_only_to_members(tmp_pa
             bus = MemoryBus(members.network, caller, host="x")
             raft_address = derive_node_ports(leader.peer.addr).raft
             raft = await bus.dial(RemoteAddress(host=raft_address.host, port=raft_address.port, certificate=b"a"))
-            hello = messages.encode(messages.PreVoteRequest(round=1, term=99, last_index=99, last_term=99))
+            hello = messages.encode(messages.PreVoteRequest(round=1, term=99, last_index=99, last_term=99, weighs=True))
             raft.cast(consensus.RAFT, consensus.RaftMessage(message=hello))
             with pytest.raises(FailedPrecondition, match="only Raft members"):
                 async with raft.open(consensus.SNAPSHOT, consensus.SnapshotRequest()) as chunks:

@@ -24,6 +24,7 @@ from swarmbus.raft.core.commands import encode_transactions
 from swarmbus.raft.core.entries import NO_OP, Entry
 from swarmbus.raft.core.members import MembershipChange, MembershipChangeKind
 from swarmbus.raft.core.queue import estimate_transaction_size
+from swarmbus.raft.core.stale_state_detection import ReportedState
 from swarmbus.raft.member.log import Log
 from swarmbus.raft.member.member import Member
 from swarmbus.raft.shell.keys import DataKeyFile
@@ -419,10 +420,10 @@ def test_h10_duplicate_vote_counts_once(five: Group) -> None:
     one.turn()
     assert one.state_name == "candidate"
     for _ in range(3):
-        one.receive(NodeId("b"), messages.encode(messages.Vote(one.term)))
+        one.receive(NodeId("b"), messages.encode(messages.Vote(one.term, ReportedState())))
         one.turn()
     assert not one.is_leader
-    one.receive(NodeId("c"), messages.encode(messages.Vote(one.term)))
+    one.receive(NodeId("c"), messages.encode(messages.Vote(one.term, ReportedState())))
     one.turn()
     assert one.is_leader
 
@@ -590,7 +591,7 @@ def test_h16_unknown_peer_is_ignored_and_reported(group: Group) -> None:
     leader = start_and_write(group)
     unknown_peers: list[tuple[str, str]] = []
     leader.receiving.on_unknown_peer = lambda node_id, reason: unknown_peers.append((node_id, reason))
-    leader.receive(NodeId("x"), messages.encode(messages.VoteRequest(99, 999, 99, True)))
+    leader.receive(NodeId("x"), messages.encode(messages.VoteRequest(99, 999, 99, True, True)))
     leader.turn()
     assert unknown_peers == [("x", "it is not a member")]
     assert leader.is_leader

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.raft.core import messages
 from tests.support.components.raft_group import TIMING, Group, use_clock
 from tests.support.fakes.clock_and_ids import ManualClock
 
@@ -55,14 +54,6 @@ def test_idle_leader_is_replaced_quickly_after_host_failure(group: Group) -> Non
         group.run(2)
     assert sorted(took_s)[len(took_s) // 2] < 0.8
     assert max(took_s) < TIMING.idle_heartbeat_interval_s + 2 * TIMING.election_timeout_max_s
-
-
-def test_leader_keeps_normal_heartbeat_rate_when_any_member_does_not_support_idle_mode(group: Group) -> None:
-    leader = group.leader()
-    other = next(member for member in group.members.values() if member is not leader)
-    older = messages.Hello(incarnation=other.record.incarnation, run=other._run)
-    leader.receive(other.me, messages.encode(older))
-    assert count_idle_messages(group)[leader.me] >= 1.5 * SECONDS / TIMING.heartbeat_s
 
 
 def test_idle_leader_contacts_restarted_member_immediately(group: Group) -> None:
