@@ -27,11 +27,6 @@ LIFETIME_S: Final = 900
 _COMMAND: Final = ("sleep", str(LIFETIME_S))
 _NAME: Final = re.compile(r"^list-backups-|-inspection(-\d+)?$")
 _NAME_ATTEMPTS: Final = 20
-_USAGE_EXIT_CODE: Final = 2
-
-
-class UnknownCommand(FailedPrecondition):
-    """The task's node rejected the command line, as an earlier release does with a new command."""
 
 
 async def run_temporary_task(context: Context, spec: ServiceSpec, command: Sequence[str], action: str) -> bytes:
@@ -50,8 +45,9 @@ async def open_temporary_task(
         async def run(command: Sequence[str]) -> bytes:
             code, out, err = await context.client.exec.run(task_id, command)
             if code != 0:
-                kind = UnknownCommand if code == _USAGE_EXIT_CODE else FailedPrecondition
-                raise kind(f"cannot {action}: {err.decode(errors='replace').strip().removeprefix('error: ')}")
+                raise FailedPrecondition(
+                    f"cannot {action}: {err.decode(errors='replace').strip().removeprefix('error: ')}"
+                )
             return out
 
         yield run

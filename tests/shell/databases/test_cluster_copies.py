@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases import cluster_backups, uploads
 from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE
+from swarmbus.features.databases.core.archive_manifest import FORMAT, MANIFEST_FILE, BaseBackup, Manifest
 from swarmbus.features.databases.core.archive_progress import PROGRESS_FILE, ArchiveProgress, Heartbeat, extend_idle_run
 from swarmbus.features.databases.core.remote_copies import RemoteCopy, build_copy_tags
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup, Term
@@ -27,7 +27,6 @@ from swarmbus.kit.model.objects import JobStatus, SavedVolume
 from swarmbus.kit.model.paused_activities import with_all_paused
 from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, RESULT
 from swarmbus.kit.state.transaction import build_update_op
-from swarmbus.operations.temporary_tasks import UnknownCommand
 from tests.shell.databases.test_archiver_moves import ARCHIVER, SINGLE, Cluster
 from tests.shell.databases.test_restore_sources import FULL, TAGS
 from tests.unit.databases import test_database_safeguards as safeguards
@@ -99,7 +98,9 @@ def test_restore_of_idle_time_after_last_snapshot_uses_its_end(monkeypatch: pyte
     tags = build_copy_tags(SINGLE, [Term(volume=INSTANCE.archive_volume)], since=0.0, history=cluster.server.id)
     copy = RemoteCopy(snapshot_id="abcdef", at=505.0, tags=replace(tags, periods="100-500"))
     sources, reader = [RecoverySource(destination=DESTINATION)], AsyncMock()
-    reader.__aenter__.return_value = AsyncMock(side_effect=UnknownCommand("the manifest is unavailable"))
+    base = BaseBackup(id="20270101T000000", start_lsn=1, end_lsn=2, finished_at=100.0, size_bytes=1)
+    manifest = Manifest(format=FORMAT, major_version=INSTANCE.major_version, backups=(base,))
+    reader.__aenter__.return_value = AsyncMock(return_value=msgspec.json.encode(manifest))
     monkeypatch.setattr(remote_backup, "fetch_cluster_sources", AsyncMock(return_value=sources))
     monkeypatch.setattr(remote_backup, "list_remote_copies", AsyncMock(return_value=[copy]))
     monkeypatch.setattr(remote_backup, "open_manifests", lambda *_: reader)

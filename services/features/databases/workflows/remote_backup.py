@@ -77,7 +77,6 @@ from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.stored.kinds import report_warning
 from swarmbus.operations.system_services import remove_service_if_exists
 from swarmbus.operations.temporary_tasks import (
-    UnknownCommand,
     open_temporary_task,
     run_temporary_task,
 )
@@ -164,10 +163,6 @@ async def probe_destination(context: Context, database: Database, existing: Data
     spec = _build_reader(Repository(remote.to, source, image), database.name)
     try:
         await run_temporary_task(context, spec, (*records.PROBE, source.repository, *where), f"back up to {remote.to}")
-    except UnknownCommand:
-        report_warning(
-            context, f"a node is too old to test {remote.to}: run `swarmctl db backup {database.name}` afterward"
-        )
     except FailedPrecondition as error:
         error.add_note("the database was not changed: check the destination and its --backup-secret values")
         if not had_key:  # The new key stays, because the probe may have created a repository with it.

@@ -38,7 +38,7 @@ from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted,
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
-from swarmbus.operations.temporary_tasks import UnknownCommand, run_temporary_task
+from swarmbus.operations.temporary_tasks import run_temporary_task
 
 CATCH_UP_S: Final = 60.0
 """The longest wait for the archive to receive a recent time, or to get its first base backup."""
@@ -303,7 +303,7 @@ async def _fetch_periods(search: _Search, owner: Database, volume: str) -> tuple
 
 async def _select_source(search: _Search) -> RestoreSource:
     at = search.request.at
-    manifests: dict[RemoteCopy, Manifest | None] = {}
+    manifests: dict[RemoteCopy, Manifest] = {}
     while (copy := (backup := search.select()).copy) is not None:
         if backup.is_dump or copy in manifests:
             manifest, is_named = manifests.get(copy), search.request.instance == _name_copy(copy)
@@ -336,18 +336,13 @@ def _suggest_retries(search: _Search, backup: Backup, *, is_partial: bool) -> tu
     )
 
 
-async def _read_manifests(
-    search: _Search, repository: Repository, manifests: dict[RemoteCopy, Manifest | None]
-) -> None:
+async def _read_manifests(search: _Search, repository: Repository, manifests: dict[RemoteCopy, Manifest]) -> None:
     """Read manifests until one confirms the selection. Version 0.4.0 also uploaded archives without a base backup."""
     at = search.request.at
     async with remote_backup.open_manifests(search.context, repository, search.request.name) as read:
         while (copy := search.select().copy) and copy not in manifests and search.repositories[copy] == repository:
             try:
                 manifests[copy] = manifest = decode_manifest(await read(copy))
-            except UnknownCommand:
-                manifests[copy] = None  # The whole snapshot is downloaded, and the new server checks the time.
-                return
             except DataLoss:
                 manifest = Manifest(format=FORMAT, major_version=copy.tags.major_version)
             if at is None and not manifest.backups:
