@@ -59,7 +59,7 @@ class CaApp:
     # -- lifecycle
 
     async def start(self) -> None:
-        table = InputLimitingMethodTable(self._runtime.clock, trusted=True)
+        table = InputLimitingMethodTable(self._runtime.clock)
         table.on_call(identity.BOOTSTRAP, self._bootstrap_root_ca)
         table.on_call(identity.ISSUE, self._issue_join_certificate)
         table.on_call(identity.RENEW, self._renew_certificate)

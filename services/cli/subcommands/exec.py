@@ -74,7 +74,7 @@ def parse_command_env(context: Context, entries: list[str], *, terminal: bool) -
         f"{name}={value}" for name, value in reading.parse_each(parsing.pair, _resolve_env_variables(entries), "--env")
     )
     reading.raise_if_errors()
-    context.output.print_warnings(find_unset_variables("--env", entries))
+    context.output.print_warnings(find_unset_variables(entries))
     if terminal and not any(entry.startswith("TERM=") for entry in env):
         return f"TERM={os.environ.get('TERM', 'xterm')}", *env
     return env

@@ -202,7 +202,7 @@ def build_label_updater(context: Context, flags: argparse.Namespace) -> Callable
     added = parse_labels(flags.label_add, "--label-add")
 
     def apply_label_changes(old: Annotations) -> Annotations:
-        context.output.print_warnings(find_missing_removals("--label-rm", flags.label_rm, old.labels))
+        context.output.print_warnings(find_missing_removals(flags.label_rm, old.labels))
         remaining = {key: value for key, value in old.labels.items() if key not in flags.label_rm}
         return replace(old, labels={**remaining, **added})
 

@@ -136,7 +136,7 @@ class DispatcherApp:
     async def start(self) -> None:
         if self._saves_history:
             self._history.load(self._settings.metrics_history_path)
-        table = InputLimitingMethodTable(self._clock, trusted=True)
+        table = InputLimitingMethodTable(self._clock)
         requests = RequestProcessor(table, self._runtime, self._store, self._replica.state, self._reads, self)
         ControlApi(requests, self._watches).serve()
         self._migration = StoreMigration(requests)

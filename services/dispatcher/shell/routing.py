@@ -72,17 +72,16 @@ class RoutingTablePublisher:
         *,
         wake: Callable[[], None],
         release: Callable[[Task], None],
-        is_deferred: bool,
     ) -> None:
         """Call ``wake`` to request a call to ``flush``, and ``release`` to send a task's withheld shutdown to its node.
 
-        With ``is_deferred``, ``load`` builds the first route table.
+        ``load`` builds the first route table.
         """
         self._state = state
         self._clock = clock
         self._wake = wake
         self._release = release
-        self._routes = RouteStreams(state, interval_s, is_deferred=is_deferred)
+        self._routes = RouteStreams(state, interval_s)
         self._overlays = OverlayStreams(OverlayTableBuilder(state), interval_s)
         self._gateways = ConnectionDraining(self._is_restarting)
         self._overlay_nodes = ConnectionDraining(self._is_restarting)

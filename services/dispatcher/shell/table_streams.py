@@ -136,8 +136,8 @@ class _RouteSubscriber(Struct):
 class RouteStreams(_TableStreams[RouteTableBuilder]):
     """The route table streams of all gateways."""
 
-    def __init__(self, view: StoreView, interval_s: float, *, is_deferred: bool) -> None:
-        super().__init__(RouteTableBuilder(view, is_deferred=is_deferred), interval_s)
+    def __init__(self, view: StoreView, interval_s: float) -> None:
+        super().__init__(RouteTableBuilder(view, is_deferred=True), interval_s)
         self.busy_gateways = BusyGateways()
         self.turns = TurnQueue()
         self.has_port_changes = False

@@ -137,7 +137,6 @@ class LeaderTerm:
             settings.routes_interval_s,
             wake=self.on_deadline_changed,
             release=self.agents.on_task_drained,
-            is_deferred=True,
         )
         self.intake.record_gateway_load = self.routing.record_gateway_load
         self.logs = LogStreams(state, runtime.ids, self.agents, self.routing)

@@ -17,8 +17,8 @@ from swarmbus.kit.runtime.clock import Clock
 
 
 class InputLimitingMethodTable(Table):
-    def __init__(self, clock: Clock, *, trusted: bool) -> None:
-        super().__init__(trusted=trusted)
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(trusted=True)
         self._clock = clock
 
     def on_call[RequestT: Value, ReplyT: Value](

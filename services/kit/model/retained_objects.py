@@ -68,10 +68,10 @@ def describe_retained_objects(stack: str, objects: Iterable[tuple[str, Annotatio
     return f"{stack} retains {'; '.join(parts)}" if groups else ""
 
 
-def build_retained_error(action: str, noun: str, annotations: Annotations) -> FailedPrecondition:
-    hint = format_removal_hint(noun, annotations)
+def build_retained_error(action: str, annotations: Annotations) -> FailedPrecondition:
+    hint = format_removal_hint("service", annotations)
     return FailedPrecondition(
-        f"cannot {action} {noun} {annotations.name}, because it is retained: to remove it, {hint}"
+        f"cannot {action} service {annotations.name}, because it is retained: to remove it, {hint}"
     )
 
 

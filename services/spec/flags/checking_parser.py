@@ -121,15 +121,15 @@ def is_repeatable(action: argparse.Action) -> bool:
     return isinstance(action, argparse._AppendAction) or action.nargs in {"*", "+"}
 
 
-def find_missing_removals(flag: str, names: Iterable[str], existing: Collection[str]) -> list[str]:
-    """Return a warning for each name that a removal flag can't remove."""
-    return [format_missing_removal(flag, name) for name in dict.fromkeys(names) if name not in existing]
+def find_missing_removals(names: Iterable[str], existing: Collection[str]) -> list[str]:
+    """Return a warning for each name that ``--label-rm`` can't remove."""
+    return [format_missing_removal("--label-rm", name) for name in dict.fromkeys(names) if name not in existing]
 
 
-def find_unset_variables(flag: str, entries: Iterable[str]) -> list[str]:
+def find_unset_variables(entries: Iterable[str]) -> list[str]:
     """Return a warning for each variable without a value that the local environment doesn't have either."""
     names = (each for each in entries if each and "=" not in each and each not in os.environ)
-    return [f"{flag} has no effect: {name!r} has no value, and is not set in your environment" for name in names]
+    return [f"--env has no effect: {name!r} has no value, and is not set in your environment" for name in names]
 
 
 def format_missing_removal(flag: str, name: str) -> str:

@@ -71,7 +71,7 @@ def find_ignored_flags(
     old: ServiceSpec | None, new: ServiceSpec, flags: argparse.Namespace, known: ObjectIdsByName
 ) -> list[str]:
     """Return the warnings for flags that turned the spec ``old``, or None for a new service, into ``new``."""
-    warnings = [*find_unset_variables("--env", flags.env_add), *_find_inactive_settings(new, flags)]
+    warnings = [*find_unset_variables(flags.env_add), *_find_inactive_settings(new, flags)]
     warnings += _find_repeated_fields(flags)
     for label, name, value, alone in _isolate_flags(flags):
         if not name.endswith("-rm"):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.routing.connection_draining import LEADER_DISCOVERY_S
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId, build_spec_version_id
@@ -204,7 +205,8 @@ def test_new_leader_delays_task_shutdown_until_other_overlay_nodes_have_time_to_
     result, _ = state.apply(Transaction(client="t", sequence=1, at=1.0, ops=tuple(map(create, objects))))
     assert result.conflict is None
 
-    routing = RoutingTablePublisher(state, clock, 0.0, wake=lambda: None, release=released.append, is_deferred=False)
+    routing = RoutingTablePublisher(state, clock, 0.0, wake=lambda: None, release=released.append)
+    run_to_completion(routing.load())
     started_at = clock.wall()
     routing.expect_acks_from_nodes(nodes, started_at)
     routing.defer_task_shutdown(tasks[0], _replace(tasks[0], desired_state=TaskState.SHUTDOWN))

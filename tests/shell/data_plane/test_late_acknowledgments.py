@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.kit.bus.api import Caller
 from swarmbus.kit.messages.overlay import AckOverlays, WatchOverlays
@@ -34,8 +35,9 @@ class NewLeader(AsyncExitStack):
         self.swarm.settle()
         self.swarm.responsive_nodes.clear()
         self.routing = RoutingTablePublisher(
-            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append, is_deferred=False
+            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append
         )
+        run_to_completion(self.routing.load())
         self.swarm.on_events.append(lambda events: [self.routing.on_store_event(each) for each in events])
         self.context = SimpleNamespace(caller=Caller(node_id=self.task.node_id))
         self.flush()

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.routing.backend_subsets import BACKENDS_PER_ROUTE, GROUPS
 from swarmbus.dispatcher.shell import table_streams
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
@@ -64,8 +65,9 @@ class LargeCluster(AsyncExitStack):
         self.swarm.responsive_nodes.clear()
         self.tasks = self.swarm.running()
         self.routing = RoutingTablePublisher(
-            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append, is_deferred=False
+            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append
         )
+        run_to_completion(self.routing.load())
         self.swarm.on_events.append(lambda events: [self.routing.on_store_event(each) for each in events])
 
     async def connect(self, node, **fields):

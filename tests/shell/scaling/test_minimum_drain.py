@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.routing.connection_draining import ACK_TIMEOUT_S, LEADER_DISCOVERY_S, MINIMUM_DRAIN_S
 from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, IDLE_REASON, with_desired_state
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
@@ -51,8 +52,9 @@ class BusyCluster:
 
     def start_term(self) -> None:
         self.routing = RoutingTablePublisher(
-            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append, is_deferred=False
+            self.swarm.state, self.clock, 0.0, wake=lambda: None, release=self.released.append
         )
+        run_to_completion(self.routing.load())
         self.routing._gateways.on_gateway_connected(GATEWAY)
         for task in self.swarm.state.tasks.values():
             self.routing.defer_task_shutdown(None, task)

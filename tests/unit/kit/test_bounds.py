@@ -123,7 +123,7 @@ def test_rpc_server_truncates_requests_from_workers_but_not_requests_only_manage
     async def check() -> None:
         network = MemoryNetwork()
         server, caller = MemoryBus(network), MemoryBus(network)
-        table = InputLimitingMethodTable(ManualClock(), trusted=True)
+        table = InputLimitingMethodTable(ManualClock())
         table.on_call(ECHO, handle)
         table.on_call(SECRET, handle)
         await server.listen_local("/door", table)

@@ -134,4 +134,4 @@ def _check_annotations(problems: Problems, annotations: Annotations) -> None:
         problems.add(path, f"has {len(name)} characters, but the limit is {NAME_LENGTH_MAX}", name)
     elif not name.isprintable() or " " in name:
         problems.add(path, "is not a valid name", ascii(name), "remove spaces and control characters")
-    check_labels(problems, "annotations.labels", annotations.labels)
+    check_labels(problems, annotations.labels)

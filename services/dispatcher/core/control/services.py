@@ -178,7 +178,7 @@ def remove_service(view: StoreView, request: RemoveServiceRequest) -> RequestRes
     """Return the write that removes a service. Its tasks are removed afterward."""
     service = find_service(view, request.service_id)
     if is_retained(service.spec.annotations):
-        raise build_retained_error("remove", "service", service.spec.annotations)
+        raise build_retained_error("remove", service.spec.annotations)
     return build_removal_result(service)
 
 
@@ -248,7 +248,7 @@ def _check_retained_label(old: ServiceSpec, new: ServiceSpec) -> None:
     check_label_change("service", old.annotations, new.annotations)
     # `docker stack deploy` replaces a service's whole spec with its file's, including the labels.
     if is_retained(old.annotations) and not is_retained(new.annotations) and not is_same_work(old, new):
-        raise build_retained_error("replace", "service", old.annotations)
+        raise build_retained_error("replace", old.annotations)
 
 
 def _apply_new_spec(

@@ -30,7 +30,7 @@ def summarize_plan(plan: ReleasePlan, current: Mapping[str, ServiceSpec]) -> tup
     """Return a plan's changes. ``current`` has the stored specs, because a plan's old specs aren't trusted."""
     if plan.previous_variables is not None and (keys := plan.previous_variables.values):
         names, routes = list(filter(is_variable_key, keys)), list(filter(None, map(describe_routing_entry, keys)))
-        settings = (f"changed {_join(routes)}" if routes else "", _format_names("variable", names) if names else "")
+        settings = (f"changed {_join(routes)}" if routes else "", _format_variables(names) if names else "")
         return (ReleaseChange(settings=tuple(filter(None, settings)) or ("changed attachments",)),)
     found = (_compare(step.name, current.get(step.name), step.spec) for step in plan.all_steps)
     changes = sorted(filter(None, found), key=lambda each: not (each.old_image and each.image))
@@ -61,7 +61,7 @@ def _list_settings(old: ServiceSpec, new: ServiceSpec) -> Iterator[str]:
             yield "changed mode"
     before, after = (parse_assignments(x.task.container.env) for x in (old, new))
     if names := [name for name in before.keys() | after.keys() if before.get(name) != after.get(name)]:
-        yield _format_names("variable", names)
+        yield _format_variables(names)
     yield from _list_changed_fields(old, new, is_new_image=old.task.container.image != new.task.container.image)
 
 
@@ -83,8 +83,8 @@ def _without_bookkeeping(labels: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in labels.items() if not key.startswith((*prefixes, DECLARED_SIZE_LABEL))}
 
 
-def _format_names(noun: str, names: Sequence[str]) -> str:
-    return f"changed {noun}{'s' if len(names) > 1 else ''} {_join(names)}"
+def _format_variables(names: Sequence[str]) -> str:
+    return f"changed variable{'s' if len(names) > 1 else ''} {_join(names)}"
 
 
 def _join(names: Iterable[str]) -> str:

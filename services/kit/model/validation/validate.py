@@ -142,7 +142,7 @@ def validate_node_spec(spec: specs.NodeSpec) -> tuple[Problem, ...]:
     problems = Problems()
     if spec.annotations.name:
         _check_object_name(problems, "annotations.name", spec.annotations.name)
-    check_labels(problems, "annotations.labels", spec.annotations.labels)
+    check_labels(problems, spec.annotations.labels)
     return tuple(problems.found)
 
 
@@ -203,7 +203,7 @@ def validate_network_spec(spec: specs.NetworkSpec) -> tuple[Problem, ...]:
         return too_costly
     problems = Problems()
     _check_object_name(problems, "annotations.name", spec.annotations.name)
-    check_labels(problems, "annotations.labels", spec.annotations.labels)
+    check_labels(problems, spec.annotations.labels)
     check_network_spec(problems, spec)
     return tuple(problems.found)
 
@@ -211,7 +211,7 @@ def validate_network_spec(spec: specs.NetworkSpec) -> tuple[Problem, ...]:
 def validate_secret_spec(spec: specs.SecretSpec) -> tuple[Problem, ...]:
     problems = Problems()
     _check_secret_or_config_name(problems, spec.annotations.name)
-    check_labels(problems, "annotations.labels", spec.annotations.labels)
+    check_labels(problems, spec.annotations.labels)
     if not spec.driver.name:
         _check_data_size(problems, len(spec.data), SECRET_BYTES_MAX)
     elif spec.data:
@@ -222,7 +222,7 @@ def validate_secret_spec(spec: specs.SecretSpec) -> tuple[Problem, ...]:
 def validate_config_spec(spec: specs.ConfigSpec) -> tuple[Problem, ...]:
     problems = Problems()
     _check_secret_or_config_name(problems, spec.annotations.name)
-    check_labels(problems, "annotations.labels", spec.annotations.labels)
+    check_labels(problems, spec.annotations.labels)
     _check_data_size(problems, len(spec.data), CONFIG_BYTES_MAX)
     return (*problems.found, *payload_size_problems(spec))
 
@@ -255,12 +255,13 @@ def _check_object_name(problems: Problems, path: str, name: str) -> None:
 def validate_label_update(labels: dict[str, str]) -> tuple[Problem, ...]:
     """Return the problems of an update that changes only labels."""
     problems = Problems()
-    check_labels(problems, "annotations.labels", labels)
+    check_labels(problems, labels)
     return tuple(problems.found)
 
 
-def check_labels(problems: Problems, path: str, labels: dict[str, str]) -> None:
+def check_labels(problems: Problems, labels: dict[str, str]) -> None:
     """Report labels that have no key or that exceed a limit."""
+    path = "annotations.labels"
     check_volumes_label(problems, path, labels)
     for key in labels:
         if not key.strip() or "\0" in key:
