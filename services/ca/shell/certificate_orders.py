@@ -299,7 +299,7 @@ class CertificateOrderWorker:
         else:
             assert rotation.secret is not None, "rotating a secret returns a secret"
             if not label.items() <= rotation.secret.spec.annotations.labels.items():
-                await self._client.secrets.update(order.secret, lambda spec: _add_secret_labels(spec, label))
+                await self._client.secrets.update(order.secret, lambda spec: add_labels(spec, label))
         # Wait until the local view of the store includes the new secret. With a stale view, the certificate would be
         # ordered again.
         await self._store.read_consistent_view()
@@ -360,7 +360,3 @@ class CertificateOrderWorker:
             await self._store.commit((build_update_op(change(self._cluster)),), timeout_s=self._timeout_s)
 
         await retry_on_conflict("the cluster", attempt)
-
-
-def _add_secret_labels(spec: SecretSpec, labels: dict[str, str]) -> SecretSpec:
-    return add_labels(spec, labels)

@@ -75,10 +75,6 @@ class ManagerLink:
         return self._remotes.peers
 
     @property
-    def peer(self) -> ManagerPeer | None:
-        return self._peer if self._connection is not None else None
-
-    @property
     def pause_s(self) -> float:
         """The pause between pings, which grows with the cluster's size. It is known while nodes reconnect too."""
         return max(self._pause_s, 0.0 if self._connection is None else self._connection.pause_s)

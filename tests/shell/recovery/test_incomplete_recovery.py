@@ -39,9 +39,9 @@ def build_settings(cluster: Cluster, mode: Mode, **fields: object) -> Settings:
     return Settings(mode=mode, to="s3://host", cluster_id=cluster.state.cluster.id, key_id="", **fields)
 
 
-def save_state(lost: Cluster, lost_id: str) -> SavedState:
+def save_state(lost: Cluster) -> SavedState:
     objects = tuple(x for group in objects_to_back_up(lost.state, lost.state.take_snapshot()) for x in group)
-    return SavedState(cluster_id=lost_id, at=lost.now, objects=objects)
+    return SavedState(at=lost.now, objects=objects)
 
 
 def run_recovery(lost: Cluster, lost_id: str, new: Cluster, request: RecoveryRequest = LATEST, **fakes: Mock) -> str:
@@ -49,7 +49,7 @@ def run_recovery(lost: Cluster, lost_id: str, new: Cluster, request: RecoveryReq
     results = {
         "get_destination": FIRST.destination,
         "list_clusters": [],
-        "load_state": save_state(lost, lost_id),
+        "load_state": save_state(lost),
         "verify_services": Verification(at=new.now),
     }
     errors = []
@@ -115,7 +115,7 @@ def test_second_recovery_fails_until_item_without_objects_is_abandoned() -> None
 def test_recovery_of_earlier_time_has_newest_users() -> None:
     lost, new = Cluster(), Cluster()
     lost.write(create_op(Extension(id="users", spec=KIND_SPEC)))
-    state = save_state(lost, "lost")
+    state = save_state(lost)
     earlier, newest = (
         replace(state, at=at, objects=(*state.objects, build_account(replace(OPERATOR, name=name))))
         for at, name in ((1.0, "revoked"), (2.0, "current"))
@@ -135,7 +135,7 @@ def test_rehearsal_pauses_cluster_and_does_not_continue_backups() -> None:
 def test_restored_images_are_needed_until_recovery_ends() -> None:
     lost, new, needed = Cluster(), Cluster(), []
     image = SavedImage(name="shop", size_bytes=0, is_current=True, cluster_id="lost")
-    load_state = AsyncMock(return_value=replace(save_state(lost, "lost"), images=(image,)))
+    load_state = AsyncMock(return_value=replace(save_state(lost), images=(image,)))
 
     def record_needed(*_: object) -> dict[str, str]:
         needed.append("shop" in NeededImageIndex(new.state).get_list().current)

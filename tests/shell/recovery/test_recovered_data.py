@@ -72,7 +72,7 @@ class NewCluster(Cluster):
                 self.end_task(task, TaskState.COMPLETE, saved=(SavedVolume(id=found.id, at=found.created_at),))
 
     def recover(self, at: float | None = None, *, has_pin: bool = True) -> str:
-        state = save_state(self.lost, "lost")
+        state = save_state(self.lost)
         objects = tuple(each for each in state.objects if has_pin or not isinstance(each, LocalVolume))
         objects += tuple(filter(is_user_resource, self.lost.state.resources.values()))
         fakes = {

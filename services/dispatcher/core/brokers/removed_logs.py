@@ -1,8 +1,7 @@
 """Searches the nodes for the logs of removed tasks, as part of a log subscription.
 
 The store has no record of where removed tasks ran, so every connected node is queried. The search is a separate request
-that never follows, so it releases the node's resources as soon as the node has responded. A node that runs an older
-version has no such logs, ignores the search, and responds that it is done.
+that never follows, so it releases the node's resources as soon as the node has responded.
 """
 
 from __future__ import annotations

@@ -76,7 +76,6 @@ class SavedImage(Value, frozen=True, kw_only=True):
 
 
 class SavedState(Struct, frozen=True, kw_only=True):
-    cluster_id: str
     at: float
     objects: tuple[Object, ...]
     """In the order of a cluster backup, with the users before the cluster."""
@@ -198,7 +197,6 @@ async def load_state(
             continue
         images = await _find_images(context, destination, cluster, details)
         return SavedState(
-            cluster_id=cluster.id,
             at=version.at,
             objects=objects,
             images=tuple(images.values()),

@@ -98,10 +98,6 @@ class PortChecks:
         self.lacks_certificate = False
 
     @property
-    def is_empty(self) -> bool:
-        return not self._ports
-
-    @property
     def is_serving(self) -> bool:
         """Whether every checked port works. If none is checked, only a health check shows that a task listens."""
         results = [port.result for port in self._ports]
