@@ -32,6 +32,8 @@ ANNOUNCED = {
     "LoginCheck.outdated_nodes: removed",
     "LoginCheck: no JSON key outdated_nodes",
     "LoginCheck: no wire field outdated_nodes",
+    "TaskStatus.lacked_room: removed",
+    "TaskStatus.waiting: removed",
 }
 """The deliberate breaks, each of which has an upgrade step in the changelog."""
 UNUSED = {
