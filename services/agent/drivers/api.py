@@ -29,7 +29,6 @@ from typing import ClassVar, Protocol, runtime_checkable
 from msgspec.structs import replace
 
 from swarmbus.agent.core.cleanup import Retention, StorageUsage
-from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.driver_results import Exit, Handle, Observed
 from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
@@ -135,8 +134,6 @@ class DriverContext:
     """Whether a root node that can't create sandboxes runs native processes anyway."""
     ports: PortRange | None = None
     """The port range for tasks on the node's network, shared by all drivers. If None, the driver uses its own range."""
-    credentials: Credentials = field(default_factory=Credentials)
-    """The cluster's image registry credentials."""
     find_task_logins: Callable[[TaskId], tuple[str, ...] | None] = lambda _: ()
     """Returns the current logins of a task's stack and cluster for its image, or None until they have arrived."""
     checks_task_registry: Callable[[TaskId], bool] = lambda _: False

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 
 from swarmbus.agent.config import AgentSettings
-from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.node_description import DriverFacts, describe_node, get_host_platform, parse_generic_resources
 from swarmbus.agent.core.resources import parse_devices
 from swarmbus.agent.core.task_bundle import NodeFacts
@@ -89,7 +88,6 @@ class AgentApp(DeferredReadinessMixin):
         outbox = TaskStatusOutbox()
         self._generic = parse_generic_resources(settings.generic_resources)
         self._link = ManagerLink(runtime.bus, runtime.node.facts.managers, rng=runtime.rng, takes_turns=True)
-        self._credentials = Credentials()
         self._needed_images = NeededImages(runtime.clock)
         advertised = self._get_advertise_address()
         self._local = own_address(advertised) if advertised else ""
@@ -229,7 +227,6 @@ class AgentApp(DeferredReadinessMixin):
             volumes=self._volumes,
             local_volumes=self._local_volumes,
             outbox=outbox,
-            credentials=self._credentials,
             describe=self.describe_node,
             access_log=self._settings.state_dir / ACCESS_LOG,
             on_node=self._foreign_writers.update_node,
@@ -416,7 +413,6 @@ class AgentApp(DeferredReadinessMixin):
             docker_socket=self._settings.docker_socket,
             allow_unsandboxed=self._settings.allow_unsandboxed,
             ports=PortRange(facts.node_id, self._local),
-            credentials=self._credentials,
             clock=self._runtime.clock,
             log=Log("driver"),
             tasks=self._owner,

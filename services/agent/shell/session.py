@@ -15,7 +15,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.session import (
     Action,
     AssignmentMessageMissed,
@@ -109,7 +108,6 @@ class DispatcherSession:
         volumes: ClusterVolumeMounter,
         local_volumes: LocalVolumeTracker,
         outbox: TaskStatusOutbox,
-        credentials: Credentials,
         describe: Callable[[], NodeDescription],
         on_node: Callable[[Node], None],
         on_sites: Callable[[bool], None],
@@ -129,7 +127,6 @@ class DispatcherSession:
         self._volumes = volumes
         self._local_volumes = local_volumes
         self._outbox = outbox
-        self._credentials = credentials
         self._describe = describe
         self._on_node = on_node
         self._on_sites = on_sites
@@ -417,8 +414,6 @@ class _SessionAttempt:
                     message.node.status.message if has_duplicate_identity(message.node) else ""
                 )
             await node.report_node(_build_node_report(self._node, message))
-        if message.registry_auths is not None:
-            self._session._credentials.replace(message.registry_auths)
         for request in message.log_requests:
             logs.handle_request(request)
         for exec_request in message.exec_requests:

@@ -58,15 +58,6 @@ class UpdateDescription(Value, frozen=True, kw_only=True):
     """Increases with each description that an agent sends, so that the leader can ignore a delayed request."""
 
 
-class RegistryAuth(Value, frozen=True, kw_only=True):
-    """The credentials for pulling from an image registry."""
-
-    registry: str
-    """The registry's host and optional port. Docker Hub is ``docker.io``."""
-    auth: str
-    """In the format of ``ContainerSpec.registry_auth``."""
-
-
 class VolumePin(Value, frozen=True, kw_only=True):
     """Reports to a node whether its copy of a volume is the pinned one.
 
@@ -90,8 +81,6 @@ class SessionMessage(Value, frozen=True, kw_only=True):
     """Log subscriptions to start, or to close if ``closed`` is set."""
     exec_requests: tuple[ExecRequest, ...] = ()
     """Exec sessions to start, or to close if ``closed`` is set."""
-    registry_auths: tuple[RegistryAuth, ...] | None = None
-    """All of the cluster's image registry credentials. None means unchanged."""
     image_questions: tuple[ImageQuestion, ...] = ()
     """Images to resolve. The agent responds to each once, with ``image.answer``."""
     doomed_volumes: tuple[HeldVolume, ...] = ()

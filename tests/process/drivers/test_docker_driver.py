@@ -19,7 +19,6 @@ import msgspec
 import pytest
 
 from swarmbus.agent.config import AgentSettings
-from swarmbus.agent.core.credentials import parse_image_registry
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.core.probes import InvalidHealthCheck
 from swarmbus.agent.drivers.api import Command, Failed, Rejected, Temporary, Unsupported
@@ -30,7 +29,6 @@ from swarmbus.agent.shell.health import HealthCheckRunner, run_command
 from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.agent.shell.port_locator import PortLocator
 from swarmbus.kit.messages.logs import LogOptions
-from swarmbus.kit.messages.session import RegistryAuth
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.specs import (
@@ -537,11 +535,6 @@ def test_image_pull_uses_service_credentials_and_reports_progress(engine: Docker
                 await controller.prepare()
                 assert all(line.startswith(f"pulling {image}: ") for line in reported)
                 await controller.remove()
-                engine.cli("image", "rm", image)
-                node.credentials.replace((RegistryAuth(registry=parse_image_registry(image), auth=credentials()),))
-                with_the_swarms = await node.task("", ContainerSpec(image=image))
-                await with_the_swarms.prepare()
-                await with_the_swarms.remove()
             engine.cli("image", "rm", image)
 
     run_async(scenario())

@@ -11,7 +11,6 @@ import pytest
 
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.kit.errors import ErrorReason, SwarmError
-from swarmbus.kit.messages.session import RegistryAuth
 from swarmbus.kit.model.security.stored_logins import encode_auth
 from swarmbus.kit.model.specs import ContainerSpec
 from tests.support.components.docker_node import node_on
@@ -110,13 +109,12 @@ def test_next_login_is_tried_after_rejected_one(engine: DockerEngine, tmp_path: 
     async def scenario(registry: Registry) -> None:
         wrong, right = (encode_auth(registry.address, {"username": USER, "password": x}) for x in ("wrong", PASSWORD))
         image = registry.push_server("shop/web:1", f"private-{uses_tokens}")
-        async with node_on(engine, tmp_path) as node:
+        async with node_on(engine, tmp_path, find_task_logins=lambda _: (right,)) as node:
             await node.driver.check_login(right)
             with pytest.raises(SwarmError) as raised:
                 await node.driver.check_login(wrong)
             assert raised.value.details.reason == ErrorReason.LOGIN_REJECTED
             assert (await node.driver.resolve_image(image, wrong, right)).digest
-            node.credentials.replace((RegistryAuth(registry=registry.address, auth=right),))
             task = await node.task("", ContainerSpec(image=image, registry_auth=wrong))
             await task.prepare()
             await task.remove()

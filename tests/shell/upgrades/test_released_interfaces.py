@@ -26,6 +26,8 @@ ANNOUNCED = {
     "swarmctl stack rollback --keep-order: removed",
     "BlockingVolumes.is_leader_older: removed",
     "Volumes.is_leader_older: removed",
+    "DriverContext(): no parameter credentials",
+    "DriverContext.credentials: removed",
     "DriverContext(): no parameter find_task_image",
     "DriverContext.find_task_image: removed",
     "LoginCheck(): no parameter outdated_nodes",
@@ -39,6 +41,7 @@ ANNOUNCED = {
 UNUSED = {
     "Heartbeat: no wire field wants_retained_images",
     "HeartbeatReply: no wire field retained_images",
+    "SessionMessage: no wire field registry_auths",
     "route POST /switchover: removed",
 }
 """Differences that break nothing: the previous release never sends these fields, and that route is Patroni's."""

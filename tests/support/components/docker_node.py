@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 
-from swarmbus.agent.core.credentials import Credentials
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.agent.drivers.api import Controller, DriverContext
 from swarmbus.agent.drivers.docker.driver import DockerDriver
@@ -41,10 +40,9 @@ OFFLINE = {"network": "none"}
 class Node:
     """A standalone node with a driver and its tasks."""
 
-    def __init__(self, driver: DockerDriver, node_id: NodeId, credentials: Credentials) -> None:
+    def __init__(self, driver: DockerDriver, node_id: NodeId) -> None:
         self.driver = driver
         self.node_id = node_id
-        self.credentials = credentials
         self._count = 0
 
     async def task(
@@ -112,7 +110,6 @@ async def node_on(
     async with TaskOwner("docker test") as owner:
         node_id = NodeId(SystemIds().new("node"))
         driver = DockerDriver()
-        credentials = Credentials()
         await driver.load(
             DriverContext(
                 node_id=node_id,
@@ -124,7 +121,6 @@ async def node_on(
                 ports=ports,
                 is_task_finished=lambda task: task in finished,
                 docker_socket=engine.socket,
-                credentials=credentials,
                 clock=SystemClock(),
                 log=Log("test"),
                 tasks=owner,
@@ -135,7 +131,7 @@ async def node_on(
             first = await anext(fingerprints)
         assert first.healthy, first.reason
         try:
-            yield Node(driver, node_id, credentials)
+            yield Node(driver, node_id)
         finally:
             async for found in driver.recover():
                 await driver.discard(found)

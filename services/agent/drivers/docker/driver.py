@@ -206,7 +206,6 @@ class DockerDriver:
             message = f"the image was built or loaded on node {self._context.hostname} and comes from no registry"
             raise Rejected(message, Details(local_digests=()))
         assert self._images is not None, "the image manager is created with the engine"
-        logins += (self._context.credentials.find(image),)
         try:
             return await self._images.try_logins(
                 image, logins, partial(engine.resolve_image, image, timeout_s=REGISTRY_TIMEOUT_S)

@@ -183,7 +183,7 @@ class OwnedImages:
         found, skipped = set(), set(STORE_HOSTS)
         for name, image_id in image_rules.find_image_ids(candidates, retention.rollback - retention.stored).items():
             if (host := parse_registry_host(name)) not in skipped:
-                login = self._logins.get(image_id) or self._context.credentials.find(name)
+                login = self._logins.get(image_id, "")
                 try:
                     await self._engine.resolve_image(name, login, timeout_s=REGISTRY_TIMEOUT_S)
                     found.add(name)

@@ -97,7 +97,6 @@ class DockerController:
         self._access: dict[str, PortAccess] = {}
         self._node_ports = context.ports
         self._host_ports: dict[PortNeed, ChosenPort] = {}
-        self._credentials = context.credentials
         self._find_logins = context.find_task_logins
         self._checks_registry = context.checks_task_registry
         self._free_space = context.free_space
@@ -583,7 +582,7 @@ class DockerController:
     async def _fetch_image(self) -> str:
         """Ensure that the image is on the node, and return the status message from ``Images.ensure_image``."""
         image, stored = self._bundle.container.image, self._find_logins(self._bundle.id)
-        logins = (self._bundle.container.registry_auth, *(stored or ()), self._credentials.find(image))
+        logins = (self._bundle.container.registry_auth, *(stored or ()))
         try:
             checks = self._checks_registry(self._bundle.id) and may_resolve_locally(image)
             return await self._images.ensure_image(image, logins, self._on_progress, checks_registry=checks)
