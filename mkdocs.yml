@@ -82,6 +82,7 @@ nav:
           - reference/glossary.md
       - Applications:
           - reference/application-types.md
+          - reference/application-files.md
           - reference/builds.md
           - reference/compose-file.md
           - reference/compose-keys.md

@@ -53,9 +53,9 @@ def _with_configuration[SpecT: (ServiceSpec, SpecVersion)](spec: SpecT) -> SpecT
     return _write(replace(spec, task=replace(spec.task, container=container)), is_reloadable=True)
 
 
-def add_terms(server: Service, services: Iterable[Service]) -> Service:
+def add_terms[ObjectT: Object](server: ObjectT, services: Iterable[Service]) -> ObjectT | Service:
     """Record that the history of a name whose instance was replaced is known only since the server's last update."""
-    if (database := _read(server.spec)) is None or database.terms:
+    if not isinstance(server, Service) or (database := _read(server.spec)) is None or database.terms:
         return server
     instance, name = database.instance, server.name
     volume = instance.archive_volume or instance.data_volume

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from swarmbus.kit.model.objects import Object, Resource, Service
 from swarmbus.migrations import (
+    app_directories,
     database_servers,
     failed_canaries,
     image_records,
@@ -24,7 +25,7 @@ class StoreStep(NamedTuple):
 
 
 class ServiceStep(NamedTuple):
-    upgrade: Callable[[Service, Iterable[Service]], Service]
+    upgrade: Callable[[Object, Iterable[Service]], Object]
     """Also takes all services, which the other steps may not have converted yet."""
 
 
@@ -47,6 +48,7 @@ STEPS: Final[tuple[StoreStep | ServiceStep | ResourceStep | DiskStep, ...]] = (
     ServiceStep(database_servers.add_terms),
     StoreStep(failed_canaries.pause_canary),
     ResourceStep(release_authors.add_authorship),
+    ServiceStep(app_directories.add_directory),
 )
 
 
@@ -57,7 +59,7 @@ def upgrade_object(
     for step in STEPS[done:]:
         if isinstance(step, StoreStep):
             stored = step.upgrade(stored)
-        elif isinstance(step, ServiceStep) and isinstance(stored, Service):
+        elif isinstance(step, ServiceStep):
             stored = step.upgrade(stored, services)
         elif isinstance(step, ResourceStep) and isinstance(stored, Resource) and resources:
             stored = step.upgrade(stored, resources, services)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from swarmbus.client.client import Client
-from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model.objects import LocalVolume
@@ -68,3 +70,10 @@ def format_removal_prompt(entry: LocalVolumeEntry, nodes: Nodes, now: float) -> 
 async def list_local_volumes(client: Client) -> tuple[LocalVolume, ...]:
     """Return the cluster's local volumes."""
     return tuple(each.volume for each in await client.volumes.list_local())
+
+
+async def list_visible_volumes(client: Client) -> tuple[LocalVolume, ...]:
+    """Like ``list_local_volumes``, but empty for a user who may not list them."""
+    with suppress(PermissionDenied):
+        return await list_local_volumes(client)
+    return ()

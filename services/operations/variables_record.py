@@ -28,7 +28,6 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.model.workloads.app_variables import (
     ADMIN_RECORD_LABEL,
-    PERSISTENT_PATHS,
     UNCHANGED_RECORD_LABEL,
     VARIABLES_LABEL,
     RecordEntries,
@@ -78,8 +77,7 @@ def add_variables(spec: ServiceSpec, variables: AppVariables, admin_only: AdminO
         if is_unconfined(spec):
             error.add_note(f"to let operators change the application, an admin runs {format_share_command(app)}")
         raise error
-    # Setting this variable must not replace the tasks, which still have the data that the next deployment copies.
-    return with_app_variables(spec, {x: value for x, value in variables.environment.items() if x != PERSISTENT_PATHS})
+    return with_app_variables(spec, variables.environment)
 
 
 def add_settings(specs: Sequence[ServiceSpec], variables: AppVariables, admin_only: AdminOnly) -> list[ServiceSpec]:

@@ -57,7 +57,6 @@ PRELOADED = (
     "tests.support.nodes.swarm",
     "tests.support.third_party.docker_engine",
     "swarmbus.features.releases.cli.deploy_command",
-    "swarmbus.features.applications.task_data",
     "swarmbus.features.applications.source_builds",
     "swarmbus.features.databases.workflows.stack_plan",
 )

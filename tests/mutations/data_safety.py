@@ -16,28 +16,26 @@ def _image_bug(file: str, description: str, before: str, after: str, test: str) 
     return Planted(description=description, file=f"services/agent/{file}", before=before, after=after, units=units)
 
 
-def _retained_files_bug(file: str, description: str, before: str, after: str, test: str) -> Planted:
-    units = (f"tests/shell/applications/test_retained_files.py::test_{test}",)
-    return Planted(description=description, file=f"services/agent/{file}", before=before, after=after, units=units)
+def _directory_bug(file: str, description: str, before: str, after: str, test: str) -> Planted:
+    return Planted(
+        description=description, file=f"services/agent/{file}", before=before, after=after, units=(f"tests/{test}",)
+    )
 
 
 DATA_SAFETY = (
-    _retained_files_bug(
-        "shell/written_files/search.py",
-        "empty databases evict one with rows",
-        " - content.count(0)",
+    _directory_bug(
+        "core/app_files.py",
+        "a release deletes a file that the application has changed",
+        "            if is_unchanged or is_disposable:",
+        "            if True:",
+        "property/test_app_directory.py::test_directory_matches_model",
+    ),
+    _directory_bug(
+        "drivers/file_trees.py",
+        "the node follows a task's link",
+        " | os.O_NOFOLLOW",
         "",
-        "empty_databases_never_evict_one_with_rows",
-    ),
-    _retained_files_bug(
-        "drivers/file_trees.py", "the node follows a task's link", " | os.O_NOFOLLOW", "", "links_are_never_followed"
-    ),
-    _bug(
-        "releases/workflows/deploying/deployment.py",
-        "a restart empties a database",
-        "await protect_task_data(self.context, plan, self.options)",
-        "plan",
-        "shell/applications/test_data_protection.py::test_database_moves_to_volume_before_release",
+        "shell/applications/test_app_directories.py::test_links_are_never_followed",
     ),
     _image_bug(
         "shell/image_stores.py",
@@ -206,13 +204,6 @@ DATA_SAFETY = (
         "cause = error.message\n                list_snapshots(repository)",
         "cause = error.message",
         "shell/recovery/test_state_store.py::test_outage_is_not_reported_as_damaged_state",
-    ),
-    _bug(
-        "releases/workflows/deploying/sharing.py",
-        "sharing restarts a task whose data awaits its volume",
-        "paths(deployment, stack, replaced)",
-        "paths(deployment, stack, ())",
-        "shell/permissions/test_shared_applications.py::test_sharing_restarts_no_task_whose_data_awaits_its_volume",
     ),
     _bug(
         "applications/git/follow/follower.py",

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from swarmbus.agent.drivers.api import Failed, Handle, Observed, TaskBundle
 from swarmbus.agent.drivers.fake import FakeController, FakeDriver
+from tests.support.fakes.app_files import WithoutAppFiles
 
 BAD_SECRET = b"wrong"
 """Tasks fail to start with a secret that has this value."""
@@ -16,7 +17,7 @@ class SimDriver(FakeDriver):
         return SimController(self._open(), bundle, self._volumes_dir)
 
 
-class SimController(FakeController):
+class SimController(FakeController, WithoutAppFiles):
     async def start(self) -> Handle:
         if any(each.data == BAD_SECRET for each in self._bundle.payloads):
             raise Failed("the secret is wrong")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import io
 import selectors
 import shutil
 from collections import deque
@@ -89,6 +90,12 @@ class _ExitedProcess:
     def get_pid(self) -> int:
         return 0
 
+    def get_pipe_transport(self, _: int) -> io.BytesIO:
+        return io.BytesIO()
+
+    def get_returncode(self) -> int:
+        return self._code
+
     async def _wait(self) -> int:
         return self._code
 
@@ -155,7 +162,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         assert program in {"rm", "cp"}, f"the simulator cannot run {program}"
         if program == "rm":
             shutil.rmtree(args[-1], ignore_errors=True)
-        return _ExitedProcess(0 if program == "rm" else 1), protocol_factory()
+        protocol = protocol_factory()
+        protocol.stdout = protocol.stderr = asyncio.StreamReader()
+        protocol.stdout.feed_eof()
+        return _ExitedProcess(0 if program == "rm" else 1), protocol
 
     def time(self) -> float:
         """Return virtual seconds."""

@@ -34,6 +34,7 @@ from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import PortStatus
 from swarmbus.kit.model.states import MountType
+from tests.support.fakes.app_files import WithoutAppFiles
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -117,7 +118,7 @@ class NativeTasks:
         self.processes.pop(orphan.task_id, _Process()).end(Exit(signal=9))
 
 
-class NativeController:
+class NativeController(WithoutAppFiles):
     """Controls one task."""
 
     def __init__(self, host: NativeTasks, bundle: TaskBundle) -> None:

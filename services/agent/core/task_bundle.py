@@ -133,6 +133,10 @@ class TaskBundle:
     """How the task connects to its overlay networks, or None if it has none."""
     required_directories: Mapping[str, str] = field(default_factory=dict)
     """The paths of the bind mounts that must already exist, each with the other node that has the data, if any."""
+    checkout: str = ""
+    """For an application, the path of a link to its files. The agent can change the link until the task starts."""
+    app_uid: int = 0
+    """The user of the application's other processes, for a task that has none of its own."""
     task_socket: str = ""
     """The host path of the agent's socket for a task with a lease. Only the agent's user can reach it there.
 

@@ -25,7 +25,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     HeldVolume,
     VolumeKey,
     find_local_volume_mounts,
-    get_volume_engine,
+    get_source_engine,
     get_volume_key,
 )
 from swarmbus.kit.model.validation.template_limits import mount_source_template_limits
@@ -269,8 +269,9 @@ def mounted_volumes(task: Task, spec: SpecVersion, node: NodeFacts) -> Iterator[
     copied = spec.task.copies
     if copied is not None:
         yield get_volume_key(copied)
-    engine = get_volume_engine(spec.task.driver)
     scope, budget = build_template_scope(task, spec, node), mount_source_template_limits()
     for mount in find_local_volume_mounts(spec.task):
         with suppress(TemplateError):
-            yield VolumeKey(engine=engine, name=render_mount_source(mount, scope, budget))
+            yield VolumeKey(
+                engine=get_source_engine(spec.task, mount.source), name=render_mount_source(mount, scope, budget)
+            )

@@ -39,6 +39,7 @@ from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.status.volume_waits import VolumeWait
+from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.storage.databases import POSTGRESQL
 from swarmbus.kit.model.storage.local_volumes import SLOT, get_volume_engine
 from swarmbus.kit.model.storage.mounted_data import DataLocation, locate_data
@@ -89,7 +90,8 @@ def get_writable_locations(task: Task, spec: SpecVersion, node: NodeFacts) -> fr
     copied = spec.task.copies
     if copied is not None:
         return frozenset({WritableLocation(copied.engine, copied.name)} if copied.stop or copied.is_new else ())
-    engine, found = get_volume_engine(spec.task.driver), set[WritableLocation]()
+    engine, directory = get_volume_engine(spec.task.driver), get_app_directory(spec.task)
+    found = {WritableLocation("", directory)} if directory else set[WritableLocation]()
     mounts = [mount for mount in spec.task.container.mounts if mount.source and not mount.read_only]
     scope = build_template_scope(task, spec, node) if mounts else None
     budget = mount_source_template_limits()
@@ -123,6 +125,8 @@ def reason_to_wait(
     task's driver if that driver hasn't reported its running tasks yet. ``has_assignment`` is False after an agent
     restart, until the leader has sent the task again with the names of its pinned volumes.
     """
+    # Tasks take turns in an application's directory only if it has data (``app_tasks.py``).
+    directory = WritableLocation("", "" if new.template is None else get_app_directory(new.template.task))
     for other in sorted(others, key=lambda writer: writer.task_id):
         if new.needs_quiescence or other.needs_quiescence:
             if new.needs_quiescence is not other.needs_quiescence and other.has_started and new.targets & other.targets:
@@ -132,7 +136,7 @@ def reason_to_wait(
             continue
         is_replaced = other.slot == new.slot and other.desired > TaskState.COMPLETE
         if (is_replaced or other.desired >= TaskState.REMOVE) and other.task_id != new.task_id:
-            for target in sorted(new.targets & other.targets):
+            for target in sorted(new.targets & other.targets - {directory}):
                 return f"blocked until task {other.task_id} has exited, because it still writes to {target}"
         # Without this check, a renamed database service can start a second server on the same files, which loses rows.
         if reason := _describe_other_server(new, other):

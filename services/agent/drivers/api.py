@@ -20,7 +20,7 @@ them as dataclasses.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -71,31 +71,27 @@ __all__ = [
     "Observed",
     "Option",
     "OptionKind",
-    "OwnFiles",
     "Recovered",
     "Rejected",
     "Retention",
     "Stats",
     "StorageUsage",
+    "SupportsAppDirectory",
     "SupportsAttach",
     "SupportsCleanup",
     "SupportsExec",
-    "SupportsFileExport",
-    "SupportsFileImport",
     "SupportsFirewall",
     "SupportsForeignMounts",
     "SupportsHealth",
     "SupportsHealthWatch",
     "SupportsHostVolumes",
     "SupportsLogs",
-    "SupportsOwnFiles",
     "SupportsPortAccess",
     "SupportsProgress",
     "SupportsSignal",
     "SupportsStats",
     "SupportsUsageSource",
     "SupportsVolumes",
-    "SupportsWakePreparation",
     "TaskBundle",
     "TaskEndpoint",
     "TaskGone",
@@ -485,43 +481,28 @@ class SupportsUsageSource(Protocol):
         """Return the source of a started task's usage figures, or None if the agent must call ``stats``."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OwnFiles:
-    """Where the agent can read the files that are deleted with a task."""
-
-    directory: str
-    since: float
-    """A file with a later modification time was written by the task."""
-    prefix: str = ""
-    """Precedes each path below ``directory`` in a report."""
-    skipped: frozenset[str] = frozenset()
-    """The paths, with the prefix, of volumes and of system directories."""
-    code_directories: frozenset[str] = frozenset()
-    """The directories that a volume must not replace, whichever files they have."""
-    is_copy: bool = False
-    """Whether the files were exported, so that only their modification times are the task's."""
-
-
 @runtime_checkable
-class SupportsFileImport(Protocol):
-    async def import_files(self, directory: Path, paths: Collection[str]) -> bool:
-        """Copy paths of a directory to a prepared task, as if it wrote them. Return False if it can't take them."""
+class SupportsAppDirectory(Protocol):
+    """A controller whose task can work in the checkout at ``TaskBundle.checkout``.
 
+    Its *own files* are those that the task wrote elsewhere, and that would be deleted with it. ``is_data`` selects them
+    by their path, which ends with a slash for a directory.
+    """
 
-@runtime_checkable
-class SupportsFileExport(Protocol):
-    """A controller whose task's files are out of the agent's reach once the task has exited."""
+    async def export_app(self, image: str, checkout: Path, roots: Mapping[str, str]) -> None:
+        """Write an image's files to an empty checkout. A container's checkout also keeps the earlier ``roots``."""
 
-    async def export_own_files(self, directory: Path, paths: Collection[str]) -> OwnFiles:
-        """Copy what the exited task wrote, and these paths, to an empty directory."""
+    def get_file_owner(self) -> tuple[int, int] | None:
+        """Return the user and group of a prepared task, or None if its files keep the owners from the image."""
 
+    async def list_own_files(self, is_data: Callable[[str], bool]) -> list[str]:
+        """Return some of a started task's own files, if it has any."""
 
-@runtime_checkable
-class SupportsOwnFiles(Protocol):
-    """A controller whose task's files the agent can search."""
+    async def export_own_files(self, is_data: Callable[[str], bool], directory: Path) -> None:
+        """Copy an exited task's own files to an empty directory."""
 
-    async def locate_own_files(self) -> OwnFiles | None:
-        """Return the location of a started task's files, or None if they are out of reach. Raises OSError."""
+    async def import_own_files(self, directory: Path) -> bool:
+        """Give such a copy to a prepared task, as if it had written the files. Return False if it can't take them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -609,14 +590,6 @@ class SupportsFirewall(Protocol):
     async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
         """Return the endpoints behind the task's ingress ports. Called before the task starts, and again afterward."""
         ...
-
-
-@runtime_checkable
-class SupportsWakePreparation(Protocol):
-    """A controller that can shorten the start of its service's next task."""
-
-    def prepare_for_wake(self) -> None:
-        """Start any background work and return. Called when the task stops because its service scales to zero."""
 
 
 # -- errors -----------------------------------------------------------------------------------------------------------

@@ -6,35 +6,25 @@ import errno
 import os
 import posixpath
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from io import BufferedReader
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from swarmbus.agent.drivers.api import OwnFiles
+import msgspec
+
 from swarmbus.agent.taskd.files import remove_tree
-from swarmbus.kit.model.specs import ContainerSpec
-from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.workloads.persistent_paths import LINKED_VOLUME
 from swarmbus.kit.portable import SEEK_DATA, SEEK_HOLE
-from swarmbus.kit.runtime.files import sync_file_system
 
 DEPTH_MAX: Final = 64
+ROOTS_FILE: Final = "roots.json"
 _FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
 _CHUNK_BYTES: Final = 1 << 20
 _RESERVED_BYTES: Final = 64 << 20
 """A copy leaves this much free, because Raft exits if the disk is full."""
-_SYSTEM_DIRECTORIES = frozenset(
-    {f"{top}/{name}" for top in ("", "/usr", "/usr/local") for name in ("bin", "go", "include", "lib", "sbin", "share")}
-    | {"/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/lib/apt", "/var/lib/dpkg", "/var/tmp"}  # noqa: S108 - these paths are skipped
-)
+_PARTIAL: Final = ".swarmbus-partial"
 UserAndGroup = tuple[int, int]
-
-
-def list_skipped_paths(container: ContainerSpec) -> frozenset[str]:
-    """Return the paths of a container that have no application data to lose."""
-    mounts = (each for each in container.mounts if each.source or each.type is MountType.TMPFS)
-    return _SYSTEM_DIRECTORIES | {"/.dockerenv", "/var/log"} | {each.target.rstrip("/") for each in mounts}
 
 
 @contextmanager
@@ -70,7 +60,7 @@ def find_status(directory: int, name: str) -> os.stat_result | None:
     return None
 
 
-def open_file(directory: int, name: str) -> BinaryIO:
+def open_file(directory: int, name: str) -> BufferedReader:
     descriptor = os.open(name, _FLAGS, dir_fd=directory)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
@@ -95,54 +85,73 @@ def create_file(directory: int, name: str, size_bytes: int, mode: int, owner: Us
         raise
 
 
-def copy_tree(
-    source: int, name: str, target: int, owner: UserAndGroup | None = None, depth: int = 0, written_at: float = 0.0
-) -> int:
-    """Add a file, link, or directory to ``target``, except for the files that it has. Return the added bytes.
+def read_roots(checkout: Path) -> dict[str, str]:
+    """Return a container's path of each root of a checkout. The result is empty for a native process."""
+    with suppress(FileNotFoundError, msgspec.DecodeError), open_directory(checkout) as top:
+        with open_file(top, ROOTS_FILE) as file:
+            roots, names = msgspec.json.decode(file.read(), type=dict[str, str]), os.listdir(top)
+        return {name: path for name, path in roots.items() if name in names}
+    return {}
 
-    Files are hard links if possible, so no process may use the source anymore. ``owner`` is only for a source that
-    this function has created, because it changes the owner of both links. With ``written_at``, files are always copies,
-    and get that time.
-    """
-    if (status := find_status(source, name)) is None:
-        return 0
-    user = owner or (status.st_uid, status.st_gid)
-    if stat.S_ISDIR(status.st_mode):
-        if depth > DEPTH_MAX:
+
+def remove_entry(directory: int, name: str) -> None:
+    remove_tree(f"/proc/self/fd/{directory}/{name}")
+
+
+def walk_tree(
+    top: Path, below: str = "", is_entered: Callable[[str], bool] = lambda _: True
+) -> Iterator[tuple[str, int, str, os.stat_result]]:
+    """Yield the relative path, parent, name, and status of each entry, parents first. A missing directory has none."""
+
+    def walk(parent: int | Path, name: str, prefix: str) -> Iterator[tuple[str, int, str, os.stat_result]]:
+        if prefix.count("/") > DEPTH_MAX:
             raise OSError(errno.ELOOP, f"directories are nested more than {DEPTH_MAX} deep")
-        with open_directory(source, name) as old, open_directory(target, name, creates=True, owner=user) as new:
-            os.fchmod(new, status.st_mode & 0o777 | 0o700)
-            return status.st_blksize + sum(
-                copy_tree(old, each, new, owner, depth + 1, written_at) for each in os.listdir(old)
-            )
-    if find_status(target, name) is not None:
-        return 0
+        with (
+            suppress(FileNotFoundError, NotADirectoryError),
+            open_directory(parent, name) as directory,
+            os.scandir(directory) as entries,
+        ):
+            for entry in entries:
+                if (status := find_status(directory, entry.name)) is not None:
+                    yield (path := prefix + entry.name), directory, entry.name, status
+                    if stat.S_ISDIR(status.st_mode) and is_entered(path):
+                        yield from walk(directory, entry.name, f"{path}/")
+
+    return walk(top, below, posixpath.join(below, ""))
+
+
+def copy_entry(source: int, name: str, target: int, owner: UserAndGroup | None = None) -> None:
+    """Create an empty directory, or atomically replace a file or link. No process may use the source anymore."""
+    status = os.lstat(name, dir_fd=source)
+    owner = owner or (status.st_uid, status.st_gid)
+    if stat.S_ISDIR(status.st_mode):
+        remove_entry(target, name)
+        with open_directory(target, name, creates=True, owner=owner) as new:
+            os.fchmod(new, status.st_mode & 0o3777 | 0o700)
+        return
+    remove_entry(target, _PARTIAL)
     if stat.S_ISLNK(status.st_mode):
-        # On the volume, the link of a persistent path would take the place of its own target.
-        if f"{LINKED_VOLUME}/" not in (link := os.readlink(name, dir_fd=source)):
-            os.symlink(link, name, dir_fd=target)
-    elif stat.S_ISREG(status.st_mode):
+        os.symlink(os.readlink(name, dir_fd=source), _PARTIAL, dir_fd=target)
+    else:
         with open_file(source, name) as file:
-            _copy_file(file, name, target, owner, written_at)
-    return max(status.st_blksize, status.st_blocks * 512)
+            _copy_file(file, _PARTIAL, target, owner)
+    os.rename(_PARTIAL, name, src_dir_fd=target, dst_dir_fd=target)
 
 
-def _copy_file(file: BinaryIO, name: str, target: int, owner: UserAndGroup | None, written_at: float) -> None:
+def _copy_file(file: BinaryIO, name: str, target: int, owner: UserAndGroup) -> None:
     status = os.fstat(file.fileno())
     # A task's file with several links may be shared with the application cache.
-    if not written_at and (owner or status.st_nlink == 1) and not status.st_mode & (stat.S_ISUID | stat.S_ISGID):
+    if status.st_nlink == 1 and not status.st_mode & (stat.S_ISUID | stat.S_ISGID):
         with suppress(OSError):
-            if owner:
-                set_owner(file.fileno(), owner)
+            set_owner(file.fileno(), owner)
             os.link(f"/proc/self/fd/{file.fileno()}", name, dst_dir_fd=target, follow_symlinks=True)
             return
-    size = min(status.st_size, status.st_blocks * 512)
-    with create_file(target, name, size, status.st_mode, owner or (status.st_uid, status.st_gid)) as copy:
+    with create_file(target, name, min(status.st_size, status.st_blocks * 512), status.st_mode, owner) as copy:
         for offset, chunk in read_chunks(file):
             copy.seek(offset)
             copy.write(chunk)
         copy.truncate(status.st_size)
-        os.utime(copy.fileno(), (status.st_atime, written_at or status.st_mtime))
+        os.utime(copy.fileno(), (status.st_atime, status.st_mtime))
 
 
 def read_chunks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
@@ -158,17 +167,3 @@ def read_chunks(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
         size = min(_CHUNK_BYTES, os.lseek(descriptor, offset, SEEK_HOLE) - offset)
         yield offset, os.pread(descriptor, size, offset)
         offset += size
-
-
-def copy_to_task(source: Path, paths: Iterable[str], files: OwnFiles) -> None:
-    """Replace paths of a task that hasn't started with copies, which count as files that it wrote."""
-    status = Path(files.directory).stat()
-    owner = None if files.prefix else (status.st_uid, status.st_gid)
-    for parent, name in map(posixpath.split, paths):
-        with (
-            open_directory(source, parent) as old,
-            open_directory(files.directory, parent, creates=True, owner=owner) as new,
-        ):
-            remove_tree(f"/proc/self/fd/{new}/{name}")
-            copy_tree(old, name, new, owner, written_at=files.since + 0.001)
-    sync_file_system(Path(files.directory))

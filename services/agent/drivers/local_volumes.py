@@ -16,11 +16,14 @@ from swarmbus.agent.drivers.api import Rejected
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.storage.app_directories import NAME_SUFFIX
 from swarmbus.kit.model.storage.local_volumes import is_volume_name
 from swarmbus.kit.runtime.files import make_directory
 
 SetOwner = Callable[[Mount, Path], None]
 """Sets the owner of a volume's directory for a mount."""
+APP_STATE_FILE: Final = "swarmbus-directory.json"
+"""Marks a volume as an application's directory."""
 _OWNERSHIP_LOCK: Final = threading.Lock()
 """Serializes setting a volume's owner.
 
@@ -53,6 +56,8 @@ def make_volumes(
                 f"volume {each.source} is a link to {found[index].readlink()}, which doesn't exist: reattach that disk, or "
                 f"remove the link {found[index]}"
             )
+        if each.source.endswith(NAME_SUFFIX) and not each.read_only and (found[index] / APP_STATE_FILE).exists():
+            raise Rejected(f"volume {each.source} is an application's directory, so it can only be mounted read-only")
         found[index].mkdir(mode=0o755, exist_ok=True)
         chown_if_unused(each, found[index], give)
     return found

@@ -168,7 +168,6 @@ class AgentApp(DeferredReadinessMixin):
 
     def _list_stores(self) -> dict[str, SupportsCleanup]:
         return {
-            "exited tasks": self.tasks.files,
             **self._drivers.get_caching_drivers(),
             "the image stores": self._image_stores,
         }
@@ -274,12 +273,13 @@ class AgentApp(DeferredReadinessMixin):
         self._volumes.load_recorded_volumes()
         self._local_volumes.load_records_and_scan()
         await self.tasks.log_archive.load()
-        await asyncio.to_thread(self.tasks.files.store.load)
+        await asyncio.to_thread(self.tasks.files.load)
         stored = self._database.load()
         if self._use_firewall:
             await self._firewall.start({each.task.id for each in stored if not each.status.state.terminal})
             await self._host_firewall.refresh()
         await self.tasks.resume_stored_tasks(stored, has_rebooted=self._records.has_rebooted)
+        await self.tasks.files.search()  # The first report must have the data that was written before a reboot.
         self._records.record_boot()
 
     async def serve(self) -> None:
@@ -300,7 +300,7 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("downtime", self._downtime.run()),
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
-            self._owner.spawn("kept files", self.tasks.files.run()),
+            self._owner.spawn("application directories", self.tasks.files.run()),
             self._owner.spawn("image copies", self._image_copier.run()),
             self._owner.spawn("image stores", self._image_stores.serve()),
             self._owner.spawn("image verification", self._image_stores.verify_periodically()),
@@ -322,7 +322,6 @@ class AgentApp(DeferredReadinessMixin):
             await self._session.notify_shutdown(shutdown_notice)
         await self._metrics.close()
         await self._status_commands.close()
-        await self.tasks.files.close()
         await self.tasks.close()
         await self._sockets.close()
         await self._leases.close()

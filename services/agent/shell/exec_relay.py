@@ -23,9 +23,9 @@ from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, ExecRequest, Measured, OutputChunk
-from swarmbus.kit.messages.task_reports import SEARCH_DATABASES_COMMAND, SEARCH_FILES_COMMAND
 from swarmbus.kit.model.ids import ExecId
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.app_directories import CHECK_COMMAND, ReleaseCheck
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -88,11 +88,8 @@ class ExecRelay:
         if isinstance(request.act, messages.Measure):
             await self._stream_task_stats(request, controller, request.act.interval_s)
             return None
-        if isinstance(act := request.act, messages.RunCommand) and act.argv in {
-            SEARCH_DATABASES_COMMAND,
-            SEARCH_FILES_COMMAND,
-        }:
-            await self._search_files(request, act.argv)
+        if isinstance(act := request.act, messages.RunCommand) and act.argv[:-1] == CHECK_COMMAND:
+            await self._check_release(request, act.argv[-1])
             return 0
         session = await open_exec_session(controller, request.act, self._node_addr)
         try:
@@ -109,15 +106,14 @@ class ExecRelay:
         finally:
             await session.close()
 
-    async def _search_files(self, request: ExecRequest, command: tuple[str, ...]) -> None:
-        if (entry := self._tasks.entries.get(request.task_id)) is None:
-            raise api.Failed(f"task {request.task_id} is not running on this node")
-        data = msgspec.json.encode(await self._tasks.files.list_current(entry))
-        if command == SEARCH_DATABASES_COMMAND:
-            data = "".join(f"{each}\n" for each in entry.unsaved_databases).encode()
-        for start in range(0, len(data), messages.CHUNK_BYTES_MAX):
-            chunk = OutputChunk(data=data[start : start + messages.CHUNK_BYTES_MAX])
-            await self._publish_output(ExecOutput(conversation_id=request.conversation_id, pieces=(chunk,)))
+    async def _check_release(self, request: ExecRequest, release: str) -> None:
+        try:
+            check = msgspec.json.decode(release, type=ReleaseCheck)
+        except msgspec.DecodeError as error:
+            raise api.Failed(f"the release to check is invalid: {error}") from error
+        result = await self._tasks.files.check_release(self._tasks.entries[request.task_id], check)
+        chunk = OutputChunk(data=msgspec.json.encode(result))
+        await self._publish_output(ExecOutput(conversation_id=request.conversation_id, pieces=(chunk,)))
 
     async def _get_running_task_controller(self, request: ExecRequest) -> api.Controller:
         found = self._tasks.find(request.task_id)

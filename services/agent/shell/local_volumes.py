@@ -26,6 +26,7 @@ from swarmbus.agent.core.volume_inventory import (
     needs_report,
 )
 from swarmbus.agent.drivers.api import EngineVolume, Rejected, SupportsHostVolumes, SupportsVolumes
+from swarmbus.agent.shell.app_directories.directory import is_without_data
 from swarmbus.agent.shell.directory_jobs import (
     DirectoryUsage,
     measure_disk_usage,
@@ -35,6 +36,7 @@ from swarmbus.agent.shell.directory_jobs import (
 from swarmbus.agent.shell.host_volumes import HostVolumeTracker
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.messages.session import ReportVolumes, VolumePin
+from swarmbus.kit.model.storage.app_directories import NAME_SUFFIX, AppDirectoryReport, RetainedFiles
 from swarmbus.kit.model.storage.local_volumes import VOLUMES_MAX, HeldVolume, VolumeKey, get_volume_key, is_volume_name
 from swarmbus.kit.model.storage.volume_copies import REMOVED
 from swarmbus.kit.runtime.clock import Clock
@@ -101,6 +103,11 @@ class LocalVolumeTracker:
         self._is_truncated = False
         self._purge_lock = asyncio.Lock()
         self.host_volumes = HostVolumeTracker(worker_dir)
+        self._app_directories: tuple[AppDirectoryReport, ...] = ()
+        self._retained_files: tuple[RetainedFiles, ...] = ()
+        self._acknowledged: set[VolumeKey] = set()
+        self._released: set[VolumeKey] = set()
+        self.has_urgent_report = asyncio.Event()
 
     def load_records_and_scan(self) -> None:
         """Load the previous agent's records, and scan the node's own volumes."""
@@ -148,7 +155,7 @@ class LocalVolumeTracker:
     async def is_absent(self, key: VolumeKey) -> bool:
         """Scan for a volume now. Return False if it exists, or if its location can't be scanned."""
         await self._scan_now(key.engine)
-        if is_absent := self._inventory.is_absent(key):
+        if is_absent := self._inventory.is_absent(key) and key not in self._released:
             self.request_scan()
         return is_absent
 
@@ -204,10 +211,36 @@ class LocalVolumeTracker:
         while not needs_report(report := self._build_report(), self._last_report):
             await self._changed.wait()
         self._last_report = report
+        self.has_urgent_report.clear()
         return report
 
     def on_report_acknowledged(self, report: ReportVolumes) -> None:
         self._inventory.on_report_acknowledged(report)
+        self._acknowledged = set(map(get_volume_key, report.volumes))
+        self._released = set(filter(self._inventory.is_absent, self._released))
+        self._changed.notify_all()
+
+    def report_app_directories(
+        self, reports: tuple[AppDirectoryReport, ...], retained: tuple[RetainedFiles, ...]
+    ) -> None:
+        if (reports, retained) != (self._app_directories, self._retained_files):
+            self._app_directories, self._retained_files = reports, retained
+            self._inventory.apply(self._scan_volume_directories())
+            self.has_urgent_report.set()
+            self._changed.notify_all()
+            self.request_scan()
+
+    def release(self, key: VolumeKey) -> None:
+        """Report an application's directory as removed, because it has no data. Its tasks may still require it."""
+        self._inventory.remove(key)
+        self._released.add(key)
+
+    async def wait_until_reported(self, key: VolumeKey) -> None:
+        """Wait a moment for the leader to learn of a volume. A new session reports volumes before any task."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_SCAN_TIMEOUT_S):
+                while key not in self._acknowledged:
+                    await self._changed.wait()
 
     def record_pins(self, pins: Collection[VolumePin]) -> None:
         for pin in pins:
@@ -227,7 +260,12 @@ class LocalVolumeTracker:
             )
         self._is_truncated = self._is_truncated or is_truncated
         report = self._inventory.build_report(self._mounted() if is_truncated else ())
-        return msgspec.structs.replace(report, former_ids=self._former_ids)
+        return msgspec.structs.replace(
+            report,
+            former_ids=self._former_ids,
+            app_directories=self._app_directories,
+            retained_files=self._retained_files,
+        )
 
     # -- scanning
 
@@ -236,6 +274,7 @@ class LocalVolumeTracker:
             parent = self._directory.stat()
             with os.scandir(self._directory) as entries:
                 candidates = [entry for entry in entries if is_volume_name(entry.name)]
+            candidates = [x for x in candidates if not (x.name.endswith(NAME_SUFFIX) and is_without_data(Path(x.path)))]
             self.host_volumes.scan_directories(entry.name for entry in candidates)
         except FileNotFoundError:
             # If the directory doesn't exist, the node has no volumes yet. If it is a dangling link, its disk may be

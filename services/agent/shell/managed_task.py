@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 
 from msgspec import Struct, field
 
 from swarmbus.agent.core.task import REMOVE_ATTEMPTS_MAX, TaskStateMachine
 from swarmbus.agent.core.volume_locks import WritableLocation
-from swarmbus.agent.drivers.api import Controller, SupportsFirewall, SupportsWakePreparation
+from swarmbus.agent.drivers.api import Controller, SupportsFirewall
 from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.scaling import IDLE_REASON
-from swarmbus.kit.model.workloads.written_files import WrittenFiles
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 
 LOG_COPY_RETRIES_MAX = REMOVE_ATTEMPTS_MAX - 2
@@ -53,22 +51,16 @@ class ManagedTask(Struct, eq=False):
     stopped_at: float = 0.0
     """The wall-clock time at which this agent started stopping the task."""
     log_copy_attempts: int = 0
-    is_searched: bool = False
-    """Whether the searches for ``written`` have started."""
-    written: WrittenFiles | None = None
-    inherited: WrittenFiles | None = None
-    """The retained files of which the task got a copy before its start."""
-    is_retained: bool = False
-    """Whether the task has exited, and the node has the files that it wrote."""
-    may_write: bool = False
-    """Whether the task's start no longer waits for a move of files."""
-    is_being_removed: bool = False
-    unsaved_databases: tuple[str, ...] = ()
+    is_waiting_for_files: bool = False
+    """Whether the task would start, but for other tasks in its application's directory."""
+    uses_files: bool = False
+    """Whether the task was allowed to start in that directory."""
+    has_exited: bool = False
+    """Whether the task has exited. Its status shows that only once the node has its files."""
+    own_files: Sequence[str] = ()
+    """Some of the data that the task has written outside that directory."""
 
     def on_stopping(self, now: float) -> None:
-        """Record the time of the stop, and let the driver prepare for a wake if the service is scaling to zero."""
-        if not self.stopped_at and self.task.reason == IDLE_REASON and self.controller is not None:
-            _prepare_for_wake(self.controller)
         self.stopped_at = self.stopped_at or now
 
     async def retain_log(self, controller: Controller, archive: LogArchive) -> None:
@@ -82,10 +74,3 @@ class ManagedTask(Struct, eq=False):
             with suppress(SwarmError):
                 await controller.terminate()
         await archive.save(self.task, self.spec, controller, may_retry=may_retry)
-
-
-def _prepare_for_wake(controller: Controller) -> None:
-    if isinstance(controller, SupportsWakePreparation):
-        # Ignore a failure, because the preparation is only an optimization and the task must still stop.
-        with suppress(OSError, SwarmError):
-            controller.prepare_for_wake()

@@ -462,8 +462,6 @@ class _SessionAttempt:
             metrics=session._metrics.get_latest_values(),
             status_results=session._status_commands.take_results(),
             memory_kills=session._usage.memory_kills.list_recent(session._runtime.clock.monotonic()),
-            unsaved_databases=session._tasks.files.list_databases(),
-            written_files=session._tasks.files.list_results(),
         )
         reply = await self._connection.call(
             messages.HEARTBEAT, request, timeout_s=get_heartbeat_timeout_s(self._session._link)
@@ -531,7 +529,7 @@ class _SessionAttempt:
             await self._connection.call(messages.REPORT_VOLUMES, request, timeout_s=REPORT_TIMEOUT_S)
             volumes.on_report_acknowledged(report)
             self._volumes_reported.set()
-            await asyncio.sleep(VOLUME_REPORT_DELAY_S)
+            await wait_at_most(VOLUME_REPORT_DELAY_S, volumes.has_urgent_report)
 
     async def _report_description(self, stored: NodeDescription | None, session_id: SessionId) -> None:
         """Send each change of the node's description. ``stored`` is the leader's copy, or None if that is unknown."""

@@ -10,26 +10,26 @@ import asyncio
 import shutil
 import sqlite3
 import sys
-from contextlib import closing, suppress
+from contextlib import closing
 
 from swarmbus.agent.config import AgentSettings
+from swarmbus.agent.core.app_files import PathRules
 from swarmbus.agent.core.task_bundle import NodeFacts, build_bundle, format_task_name
 from swarmbus.agent.drivers import select_drivers_to_load
-from swarmbus.agent.drivers.api import Driver, DriverContext, Recovered, TaskGone
+from swarmbus.agent.drivers.api import Driver, DriverContext, Recovered, SupportsAppDirectory
 from swarmbus.agent.drivers.task_files import TaskFileStore
 from swarmbus.agent.drivers.task_ports import PortRange
+from swarmbus.agent.shell.app_directories.node_directories import find_directory_name
+from swarmbus.agent.shell.app_directories.retained import RetainedFileStore
 from swarmbus.agent.shell.database import StoredTask, TaskDatabase
 from swarmbus.agent.shell.drivers import TaskDriverRegistry
 from swarmbus.agent.shell.firewall import remove_firewall
 from swarmbus.agent.shell.log_archive import LogArchive
-from swarmbus.agent.shell.written_files.keeper import describe_task, keep_files
-from swarmbus.agent.shell.written_files.store import RetainedFileStore
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.lifecycle.settings import load_settings
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.log import Log, set_up
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -85,7 +85,7 @@ async def stop_all_tasks(settings: AgentSettings, node_id: NodeId, cluster_id: C
             if task_id in stored:
                 await _retain_log(stored[task_id], node, driver, found, archive)
             try:
-                if task_id in stored and task_id not in files.records:
+                if task_id in stored:
                     await _keep_files(stored[task_id], node, driver, found, files)
                 await driver.discard(found)
             except Exception as error:  # noqa: BLE001 - on any driver error, count the task as remaining
@@ -140,13 +140,12 @@ async def _retain_log(
 async def _keep_files(
     stored: StoredTask, node: NodeFacts, driver: Driver, found: Recovered, store: RetainedFileStore
 ) -> None:
-    if PROGRAM in stored.spec.annotations.labels and stored.handle is not None:
+    """Keep a task's own files. The node's next start searches the checkouts."""
+    if find_directory_name(stored.spec) and stored.handle is not None and not stored.status.state.terminal:
         controller = await driver.controller(build_bundle(stored.task, stored.spec, node, partial=True), found.handle)
         await controller.terminate()
-        with suppress(TaskGone, FileNotFoundError):
-            await keep_files(
-                store, describe_task(stored.task, stored.spec, SystemClock().wall()), stored.spec, controller
-            )
+        assert isinstance(controller, SupportsAppDirectory), "both drivers support it"
+        await store.collect(stored.task, stored.spec, controller, PathRules().is_data, SystemClock().wall())
 
 
 async def _ignore_driver_unload(driver: str) -> None:

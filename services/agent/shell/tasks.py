@@ -37,6 +37,7 @@ from swarmbus.agent.core.task import (
     RetryTimerExpired,
     RunOperation,
     StartManagingTask,
+    Stopped,
     StopTrackingTask,
     TaskStateMachine,
     Unassigned,
@@ -46,6 +47,7 @@ from swarmbus.agent.core.templates import TemplateError
 from swarmbus.agent.core.volume_inventory import mounted_volumes
 from swarmbus.agent.core.volume_locks import WritableLocation, get_writable_locations
 from swarmbus.agent.drivers import BUILT_IN, api
+from swarmbus.agent.shell.app_directories.keeper import AppDirectoryKeeper
 from swarmbus.agent.shell.database import StoredTask, TaskDatabase, TaskStatusChange
 from swarmbus.agent.shell.driver_calls import error_to_event, run_driver_operation
 from swarmbus.agent.shell.drivers import NoSuchDriver, TaskDriverRegistry
@@ -63,12 +65,12 @@ from swarmbus.agent.shell.task_persistence import TaskPersistence
 from swarmbus.agent.shell.task_sockets import TaskSockets
 from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyContext, VolumeCopyController
 from swarmbus.agent.shell.volume_gate import VolumeGate
-from swarmbus.agent.shell.written_files.keeper import FileKeeper
 from swarmbus.kit.messages.overlay import JoinNetworks
-from swarmbus.kit.messages.session import Assignments
+from swarmbus.kit.messages.session import AssignedTask, Assignments
 from swarmbus.kit.model.ids import TaskId, VolumeId
 from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
+from swarmbus.kit.model.previous_release.linked_paths import without_links
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode
@@ -145,7 +147,7 @@ class TaskRunner:
         self._persistence = TaskPersistence(database, self._report_stored_statuses)
         self._orphans = OrphanTaskTracker(drivers, owner, self.entries, self.retry_volume_blocked_tasks)
         self._volume_gate = VolumeGate(self.entries, lambda: self._worker, drivers, self._orphans, copies)
-        self.files = FileKeeper(Path(node.volumes_dir).parent, clock, self)
+        self.files = AppDirectoryKeeper(Path(node.volumes_dir).parent, clock, self, copies.volumes)
         self._mount_gate = MountGate(lambda: self._worker, drivers, node, copies.volumes.host_volumes)
 
     # -- called by the app --
@@ -160,6 +162,7 @@ class TaskRunner:
         entries = [self._add_task(x.task, x.spec, x.status, x.handle, self._orphans.pop(x.task.id)) for x in stored]
         self._owner.spawn("bind sources", self._mount_gate.adopt_sources(self._mount_gate.load(entries)))
         for item, entry in zip(stored, entries, strict=True):
+            self.files.adopt(entry)
             if item.unassigned:
                 self._dispatch_task_event(entry, Unassigned())
             elif has_rebooted and not entry.was_running and _is_stopped_by_reboot(item):
@@ -168,11 +171,6 @@ class TaskRunner:
             else:
                 self._dispatch_task_event(entry, StartManagingTask())
         self._log.info("resumed managing stored tasks after agent start", tasks=len(stored), orphans=len(self._orphans))
-
-    def restart(self, entry: ManagedTask, reason: str) -> None:
-        """Shut down a task, so that the leader replaces it without counting a failure."""
-        self._log.info("restarting task", task=entry.task.id, reason=reason)
-        self._dispatch_task_event(entry, DesiredStateChanged(TaskState.SHUTDOWN))
 
     async def release(self, driver: str) -> None:
         """Stop using a driver that is being unloaded. Its tasks keep running, and wait for it to be loaded again."""
@@ -336,6 +334,13 @@ class TaskRunner:
                     entry, partial=True
                 )
         return None
+
+    async def get_controller(self, entry: ManagedTask) -> api.Controller:
+        """Return the controller of a task that has been prepared."""
+        return await self._get_or_create_controller(entry, partial=True)
+
+    def get_assignment(self, task_id: TaskId) -> AssignedTask | None:
+        return self._worker.get_assignment(task_id)
 
     def get_driver(self, name: str) -> api.Driver:
         return self._drivers.find(name)
@@ -506,6 +511,8 @@ class TaskRunner:
             await asyncio.wait(entry.cancelled)
             entry.cancelled.clear()
         event = await self._call_driver_operation(entry, operation)
+        if isinstance(event, Exited | Stopped) or (isinstance(event, OperationFailed) and event.exit is not None):
+            await self.files.after_exit(entry)
         entry.operation = None
         self._dispatch_task_event(entry, event)
 
@@ -523,14 +530,15 @@ class TaskRunner:
                 self._check_resources_released(entry)
             elif operation is DriverOperation.PREPARE:
                 await self._volume_gate.check_before_prepare(entry)
+                await self.files.before_prepare(entry)
             elif operation is DriverOperation.REMOVE:
                 await entry.retain_log(controller, self.log_archive)
-                await self.files.keep_before_removal(entry)
+                await self.files.before_removal(entry, controller)
             await self._update_firewall(entry, operation)
             started = entry.machine.status.state >= TaskState.STARTING
             async with self._mount_gate.admit(entry) if operation in _NEEDS_FULL_BUNDLE else nullcontext():
                 if operation is DriverOperation.START:
-                    await self.files.move_before_start(entry)
+                    await self.files.before_start(entry)
                 return await run_driver_operation(
                     operation,
                     controller,
@@ -611,7 +619,7 @@ class TaskRunner:
             driver_secrets = () if partial else self._worker.get_driver_backed_secrets(entry.spec)
             bundle = self._worker.build_task_bundle(
                 entry.task,
-                entry.spec,
+                msgspec.structs.replace(entry.spec, task=without_links(entry.spec.task)),
                 self._node,
                 volume_path=self._volume_path,
                 provided=await self._secret_drivers.values(entry.task, entry.spec, driver_secrets)
@@ -625,7 +633,8 @@ class TaskRunner:
                 bundle = replace(bundle, overlay=await self._overlay.join(request))
             if has_lease(entry.spec.task):
                 bundle = replace(bundle, task_socket=self._sockets.get_path(entry.task.id))
-            copy = entry.spec.task.copies
+            checkout, uid = self.files.describe_for_bundle(entry)
+            bundle, copy = replace(bundle, checkout=checkout, app_uid=uid), entry.spec.task.copies
             entry.controller = await driver.controller(bundle, entry.machine.handle)
             entry.required_directories = bundle.required_directories
             self._apply_port_access(entry)

@@ -19,7 +19,7 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
     find_local_volume_mounts,
-    get_volume_engine,
+    get_source_engine,
     get_volume_key,
 )
 
@@ -96,9 +96,7 @@ class VolumeGate:
             self._blocked.add(entry.task.id)
             raise Temporary(NO_ASSIGNMENT_MESSAGE)
         for name in required or ():
-            is_absent = await self._copies.volumes.is_absent(
-                VolumeKey(engine=get_volume_engine(spec.driver), name=name)
-            )
+            is_absent = await self._copies.volumes.is_absent(VolumeKey(engine=get_source_engine(spec, name), name=name))
             if is_absent and (prepared is None or not await _has_started(prepared)):
                 raise Rejected(f"its volume {name} is missing on this node")
 

@@ -179,7 +179,8 @@ class SimulatedSwarm:
             template = get_task_spec(self.state, task)
             if template is None or not template.task.container.mounts or update.status.state not in _STARTED:
                 continue
-            for mounted in list_slot_volume_mounts(template, task.service_id, task.slot or node):
+            mounts = list_slot_volume_mounts(template, task.service_id, task.slot or node)
+            for mounted in (each for each in mounts if not each.is_optional):
                 held.setdefault(
                     mounted.key, HeldVolume(name=mounted.key.name, engine=mounted.key.engine, made_at=self.now)
                 )

@@ -56,7 +56,7 @@ from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, TWO_MACHINES, has_duplicate_identity
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_text import format_reason
-from swarmbus.kit.model.storage.local_volumes import HeldVolume
+from swarmbus.kit.model.storage.local_volumes import HeldVolume, has_mounts
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.ids import IdSource
@@ -400,7 +400,7 @@ class AgentStreams:
         old, new = event.old, event.new
         if not (isinstance(old, Service) and isinstance(new, Service)):
             return
-        if new.spec.task.container.mounts and old.spec != new.spec:
+        if has_mounts(new.spec.task) and old.spec != new.spec:
             self._resend_pinned_volumes(self._state.tasks_of_service(new.id).values())
         before, after = old.spec.annotations.labels, new.spec.annotations.labels
         has_new_ports = bool(new.spec.endpoint.ports) and (old.spec.endpoint, before) != (new.spec.endpoint, after)
@@ -424,7 +424,7 @@ class AgentStreams:
     def _resend_pinned_volumes(self, tasks: Iterable[Task]) -> None:
         for task in tasks:
             spec = get_task_spec(self._state, task)
-            if task.status.state < TaskState.RUNNING and spec is not None and spec.task.container.mounts:
+            if task.status.state < TaskState.RUNNING and spec is not None and has_mounts(spec.task):
                 self._resend_task(task)
 
     def _resend_task(self, task: Task) -> None:

@@ -28,6 +28,7 @@ from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.leadership import DispatcherLeadership
+from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.local_volumes.protection import VolumeProtectionPart
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
@@ -289,6 +290,7 @@ class DispatcherApp:
             image_copies=term.agents.images,
             traffic=term.intake.traffic,
             task_reports=term.intake.task_reports,
+            volume_reports=term.planning.loop(VolumePinningLoop).reports,
             autoscaler=term.planning.loop(AutoscaleLoop),
             canaries=term.planning.loop(CanaryLoop),
         )

@@ -20,6 +20,5 @@ PART = CommandsPart(
         _define_group("run", "run a one-off command for an application", after="env"),
         _define_group("git", "deploy each new commit of a Git branch", after="logs"),
     ),
-    extensions={name: f"{__package__}.cli.{name}" for name in ("logs", "stats", "history")}
-    | dict.fromkeys(("node drain", "node update"), f"{__package__}.cli.drain"),
+    extensions={name: f"{__package__}.cli.{name}" for name in ("logs", "stats", "history")},
 )

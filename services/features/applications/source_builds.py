@@ -41,8 +41,8 @@ from swarmbus.operations.context import Context
 from swarmbus.spec.stack.build import ImageBuildOptions
 
 
-async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], is_app: bool) -> None:
-    """Warn about secret files that aren't uploaded, and about uploaded SQLite databases, whose changes won't persist."""
+async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions]) -> None:
+    """Warn about secret files that aren't uploaded."""
     selections = dict.fromkeys((x.folder, x.include, x.secret_files) for x in builds.values() if x.folder is not None)
     for selection in selections:
         if names := await asyncio.to_thread(source_files.list_excluded_secret_files, *selection):
@@ -58,15 +58,6 @@ async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpt
                     "  hint: a build always reads registry settings such as .npmrc; to upload them too, replace the "
                     "credential with a variable such as ${NPM_TOKEN}"
                 )
-        # The nodes report which databases an application really writes.
-        if not is_app and (names := await asyncio.to_thread(source_files.find_sqlite_databases, *selection)):
-            listed = ", ".join(names[: source_files.REPORTED_MAX])
-            context.output.print_to_stderr(
-                f"warning: each new version starts with the local copy of {listed}, and loses data written in the cluster"
-            )
-            context.output.print_to_stderr(
-                "  hint: to persist a database, store it on a volume (volumes: [data:/data])"
-            )
 
 
 @asynccontextmanager

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from swarmbus.dispatcher.core.health.health_part import HealthPart
-from swarmbus.features.databases.core.detached import suggest_detached_database
 from swarmbus.features.databases.core.issues import (
     find_database_issues,
     find_outage_issues,
@@ -22,5 +21,4 @@ PART: Final = HealthPart(
     list_report_remedies=list_report_remedies,
     format_memory_command=format_memory_command,
     suggest_image_upload=suggest_runtime_upload,
-    suggest_database=suggest_detached_database,
 )

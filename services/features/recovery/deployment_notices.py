@@ -8,10 +8,10 @@ from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows.report import ENABLE_COMMAND, fetch_report
 from swarmbus.features.volume_backups.system_tasks import Backup
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.objects_part import get_data_store_name
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.operations.context import Context
 from swarmbus.operations.notices_part import DeploymentNoticesPart
@@ -35,7 +35,7 @@ async def _suggest_backups(context: Context, stack: str, earlier: Sequence[Servi
 
 
 def _has_data(service: Service) -> bool:
-    return any(find_local_volume_mounts(service.spec.task))
+    return any(not each.is_optional for each in list_slot_volume_mounts(service.spec, service.id, 1))
 
 
 PART = DeploymentNoticesPart(print_notices=_suggest_backups)

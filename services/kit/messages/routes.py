@@ -117,7 +117,7 @@ class Route(Value, frozen=True, kw_only=True):
     is_watched: bool = False
     """Whether autoscaling or a canary release depends on the route's traffic, which is then reported more often."""
     hold_s: float = 0.0
-    """For a service that can scale to zero, how long clients wait for a task. Otherwise, 0."""
+    """How long clients wait for a task, if the service can scale to zero or is between two tasks on purpose."""
     is_asleep: bool = False
     """Whether the service is scaled to zero, so that a gateway calls ``routes.wake`` when a client arrives."""
     canary_version: int = 0

@@ -18,13 +18,13 @@ from swarmbus.kit.messages.logs import LogRequest
 from swarmbus.kit.messages.needed_images import ImageInstructions, ImageReport
 from swarmbus.kit.messages.node_storage import StorageQuestion
 from swarmbus.kit.messages.service_load import MetricCommand, MetricValue
-from swarmbus.kit.messages.task_reports import MemoryKills, StatusResult, UnsavedDatabases
+from swarmbus.kit.messages.task_reports import MemoryKills, StatusResult
 from swarmbus.kit.model import objects
 from swarmbus.kit.model.ids import NodeId, SessionId, TaskId, VolumeId
+from swarmbus.kit.model.storage.app_directories import AppDirectoryReport, AppRole, RetainedFiles
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, VolumeKey
 from swarmbus.kit.model.storage.volumes import AccessMode, VolumeSecret
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.written_files import WrittenFiles
 
 
 class SessionRequest(Value, frozen=True, kw_only=True):
@@ -110,9 +110,6 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     """Sent when the node's copies or the leader's list have changed, and before the node deletes blobs."""
     status_results: tuple[StatusResult, ...] | None = None
     """The results of some or all of the node's status commands."""
-    unsaved_databases: tuple[UnsavedDatabases, ...] | None = None
-    """The node's current results, or None if this heartbeat doesn't report them."""
-    written_files: tuple[WrittenFiles, ...] = ()
     memory_kills: tuple[MemoryKills, ...] | None = None
     """The node's current results, or None if this heartbeat doesn't report them."""
 
@@ -184,6 +181,7 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """The sources of the bind mounts that may lose their data. The task's spec can have an older setting."""
     port_access: dict[str, PortAccess] = {}
     """By target port, such as ``80/tcp``. It is set only for a node without a firewall for task ports."""
+    app_role: AppRole = AppRole.SERVICE
 
 
 class AssignedVolume(Value, frozen=True, kw_only=True):
@@ -280,6 +278,8 @@ class ReportVolumes(Value, frozen=True, kw_only=True):
     """The volumes for which the last ``VolumePin``, from any cluster, named another node's copy."""
     former_ids: tuple[NodeId, ...] = ()
     """The IDs of the nodes that used this state directory before, newest first."""
+    app_directories: tuple[AppDirectoryReport, ...] = ()
+    retained_files: tuple[RetainedFiles, ...] = ()
 
 
 SESSION = method.declare_leader_stream("session.open", SessionRequest, SessionMessage, method.NODES)

@@ -9,27 +9,11 @@ from swarmbus.kit.messages.method import declare_user_list
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.task_reports import StatusReport
-from swarmbus.kit.model.workloads.written_files import WrittenFiles
 
 HEARTBEAT_RESULTS_MAX = 200
 """The maximum number of results in one heartbeat. If a node has more, they take turns."""
-HEARTBEAT_DATABASE_TASKS_MAX = 100
-DATABASES_MAX = 8
-"""The maximum number of unsaved databases that are reported for one task."""
 OUT_OF_MEMORY_S = 3600.0
 """How long an out-of-memory kill remains an issue."""
-SEARCH_DATABASES_COMMAND = ("swarmbus-search-databases",)
-"""A command for an exec session that the agent answers itself, with a line for each of the task's unsaved databases."""
-SEARCH_FILES_COMMAND = ("swarmbus-search-files",)
-"""Such a command that prints the ``WrittenFiles`` of the task's stack on its node, as a JSON list."""
-
-
-class UnsavedDatabases(Value, frozen=True, kw_only=True):
-    """The SQLite databases that a task of an application wrote outside its volumes."""
-
-    task_id: TaskId
-    paths: tuple[str, ...]
-    """Relative to the application's files for a native process, and absolute in a container."""
 
 
 class MemoryKills(Value, frozen=True, kw_only=True):
@@ -65,8 +49,6 @@ class TaskReport(Value, frozen=True, kw_only=True):
     """The seconds since the report was written, or since the command printed it if it has no ``written_at``."""
     is_stale: bool = False
     """Whether the report is older than its ``max_age_s``, the command keeps failing, or the task's node is down."""
-    unsaved_databases: tuple[str, ...] = ()
-    written_files: WrittenFiles | None = None
 
 
 class TaskReportsRequest(Value, frozen=True, kw_only=True):
@@ -74,8 +56,6 @@ class TaskReportsRequest(Value, frozen=True, kw_only=True):
 
     services: tuple[str, ...] = ()
     """IDs, names, or ID prefixes. Empty means all services."""
-    wants_databases: bool = False
-    """Whether to return the tasks that have ``UnsavedDatabases`` or ``WrittenFiles`` instead, including finished ones."""
 
 
 class TaskReportsReply(Value, frozen=True, kw_only=True):

@@ -12,7 +12,8 @@ from swarmbus.kit.model.storage.local_volumes import (
     SLOT,
     VolumeKey,
     find_local_volume_mounts,
-    get_volume_engine,
+    get_source_engine,
+    is_app_directory,
 )
 from swarmbus.kit.model.syntax.template_language import Names, expand_template
 from swarmbus.kit.model.syntax.template_parser import BadTemplate, Budget
@@ -34,6 +35,11 @@ class DataMount(Value, frozen=True, kw_only=True):
     def is_slots_own(self) -> bool:
         """Whether the volume name includes the slot, so that each slot has its own volume."""
         return SLOT in self.mount.source
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether this is an application's directory that becomes a volume only when a task writes data."""
+        return is_app_directory(self.key) and not self.mount.labels
 
 
 class _SlotTemplateContext(Names):
@@ -102,4 +108,4 @@ def list_slot_volume_mounts(
     for mount in find_local_volume_mounts(template.task):
         name = _expand_name(mount.source, names, budget)
         if name is not None and len(name) <= NAME_MAX:
-            yield DataMount(key=VolumeKey(engine=get_volume_engine(template.task.driver), name=name), mount=mount)
+            yield DataMount(key=VolumeKey(engine=get_source_engine(template.task, name), name=name), mount=mount)

@@ -16,7 +16,6 @@ from swarmbus.kit.model.objects import Service, SpecVersion, Task
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.specs import Mount, ServiceSpec
 from swarmbus.kit.model.states import TaskState, UpdateState
-from swarmbus.kit.model.workloads.persistent_paths import get_links, is_covered, with_links
 from swarmbus.kit.model.workloads.writers import DataSource, Template, identify_data, locate_database, map_written_data
 
 RESTORE_FLAG: Final = "--restore-volumes"
@@ -82,8 +81,7 @@ def keep_current_data(restored: ServiceSpec, current: ServiceSpec, is_fixed: boo
     added = [mount for data, mount in by_data.items() if mount.target not in before and data not in before.values()]
     old, new = locate_database(restored), locate_database(current)
     is_moved = old is not None and new is not None and old.data == new.data and old.directory != new.directory
-    loses_links = bool(_list_lost_links(current, restored))
-    if not (replaced or added or is_moved or loses_links):
+    if not (replaced or added or is_moved):
         return restored
     task, container = restored.task, restored.task.container
     # An operator may have written the earlier code, which must not gain a directory of the host.
@@ -104,20 +102,13 @@ def keep_current_data(restored: ServiceSpec, current: ServiceSpec, is_fixed: boo
         return restored
     mounts = (*(replaced.get(mount.target, mount) for mount in container.mounts), *added)
     placement = current.task.placement if replaced else task.placement  # The current data can be on another node.
-    kept = replace(restored, task=replace(task, container=replace(container, mounts=mounts), placement=placement))
-    return with_links(kept, get_links(current.task)) if loses_links else kept
-
-
-def _list_lost_links(current: ServiceSpec, restored: ServiceSpec) -> list[str]:
-    """Return the persistent paths that would no longer lead to their volume, even if it stays mounted."""
-    return [each for each in get_links(current.task).entries if not is_covered(each, get_links(restored.task).entries)]
+    return replace(restored, task=replace(task, container=replace(container, mounts=mounts), placement=placement))
 
 
 def describe_data_change(current: ServiceSpec, restored: ServiceSpec) -> str:
     """Describe what an exact rollback would do to a service's data, such as "switch from volume b to volume a"."""
     now, then = _list_data(current), _list_data(restored)
     lost, gained = ([each for each in one if each not in other] for one, other in ((now, then), (then, now)))
-    lost = lost or _list_lost_links(current, restored)
     if lost and gained:
         return f"switch from {', '.join(lost)} to {', '.join(gained)}"
     return f"stop using {', '.join(lost)}" if lost else f"use {', '.join(now)} differently"
@@ -139,10 +130,8 @@ def describe_rollback_data(current: ServiceSpec, wanted: ServiceSpec, restored: 
     """
     name, change = wanted.annotations.name, describe_data_change(current, wanted)
     now, then = locate_database(current), locate_database(restored)
-    if (
-        map_written_data(current).keys() - map_written_data(restored).keys()
-        or _list_lost_links(current, restored)
-        or (now and then and not now.overlaps(then))
+    if map_written_data(current).keys() - map_written_data(restored).keys() or (
+        now and then and not now.overlaps(then)
     ):
         return f"{name} will {change}; the data that it wrote there is not deleted"
     if keep_current_data(wanted, current) == wanted:

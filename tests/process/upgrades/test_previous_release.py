@@ -216,6 +216,32 @@ def test_rolling_upgrade_keeps_tasks_data_and_passwords_and_loses_no_request(tmp
         assert len(cluster.swarm.swarmctl("volume", "backups", "-q", "data").split()) == 2
 
 
+def test_application_keeps_linked_retained_and_private_files(tmp_path: Path, previous: Path, monkeypatch) -> None:
+    (app := tmp_path / "shop").mkdir()
+    (app / "Procfile").write_text("worker: exec sleep 100000\n")
+    monkeypatch.chdir(app)
+    nodes = Path(tempfile.mkdtemp(prefix="sb-"))
+    with InstalledSwarm(nodes, managers=1, workers=0, previous=previous, shared=True) as swarm:
+
+        def run(script: str) -> str:
+            return run_swarmctl("-s", swarm.control_socket("n1"), "exec", "shop_worker", "sh", "-ec", script).stdout
+
+        swarm.swarmctl("env", "set", "shop", "PERSISTENT_PATHS=media", source=previous)
+        swarm.swarmctl("deploy", "--stable=0s", source=previous)
+        run("echo linked > media/a; echo retained > b")
+        swarm.swarmctl("env", "set", "--stable=0s", "shop", "A=1", source=previous)
+        assert run("echo private > c; ls") == "Procfile\nc\nmedia\n"
+        swarm.swarmctl("node", "upgrade", "n1")
+        script, files = "test ! -L media; cat media/a b c", "linked\nretained\nprivate\n"
+        wait_until(lambda: run(script) == files, "the task has restarted in its directory")
+        assert swarm.swarmctl("run", "shop", script) == files
+        (app / "version").write_text("2")
+        assert "upgrade swarmctl" in swarm.swarmctl("deploy", "--stable=0s", source=previous, code=1)
+        for command in (("deploy",), ("deploy", "--rollback", "--to=1")):
+            swarm.swarmctl(*command, "--stable=0s")
+            assert run(script) == files
+
+
 @pytest.mark.slow
 def test_separately_installed_nodes_upgrade_under_load(tmp_path: Path, previous: Path) -> None:
     with mixed_cluster(tmp_path, previous, managers=3, workers=1, shared=False) as cluster, cluster.under_load():

@@ -7,12 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
+from swarmbus.agent.core.app_files import PathRules
 from swarmbus.agent.drivers.api import Failed, Rejected
 from swarmbus.agent.drivers.task_files import TaskFileStore
-from swarmbus.agent.shell.written_files.keeper import keep_files
-from swarmbus.agent.shell.written_files.store import RetainedFileStore
+from swarmbus.agent.shell.app_directories.retained import RetainedFileStore
 from swarmbus.kit.messages.session import SessionMessage
 from swarmbus.kit.model.ids import SessionId
 from swarmbus.kit.model.objects import Secret
@@ -28,7 +27,6 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import MountType, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.workloads.leases import LEASE_LABEL
-from tests.shell.applications.test_retained_files import RECORD
 from tests.support.components.docker_node import lines_of, node_on
 from tests.support.fakes.scripted_dispatcher import ScriptedDispatcher, make_spec, make_task, one_agent, task_id
 from tests.support.running import run_async
@@ -128,11 +126,11 @@ def test_next_container_gets_files_of_exited_one_but_not_its_secrets(engine: Doc
             assert (await node.output(old), secrets.exists()) == (["hush"], False)
             files.remove_socket(task_id(1))
             await old.update(dataclasses.replace(old._bundle, task_socket=""))  # as when the node leaves
-            await keep_files(store, replace(RECORD, files=replace(RECORD.files, id="old")), make_spec(), old)
+            await store.collect(make_task(), make_spec(), old, PathRules().is_data, 1.0)
             assert not files.base_directory.exists()
             new = await node.task("cat /srv/* /data/*")
             await new.prepare()
-            assert await new.import_files(store.locate("old"), [x.path for x in store.records["old"].files.paths])
+            assert await new.import_own_files(store.locate(task_id(1)))
             await new.start()
             await new.wait()
             assert await lines_of(new) == ["a", "b"]
@@ -145,7 +143,7 @@ def test_missing_mount_source_loses_no_files_silently(engine: DockerEngine, tmp_
     (source := tmp_path / "published").mkdir()
     mounts = [Mount(type=MountType.BIND, source=str(source), target="/shared")]
     mounts += [Mount(type=MountType.VOLUME, target="/data")] * has_anonymous_volume
-    store, record = RetainedFileStore(tmp_path), replace(RECORD, files=replace(RECORD.files, id="old"))
+    store = RetainedFileStore(tmp_path)
 
     async def scenario() -> None:
         async with node_on(engine, tmp_path) as node:
@@ -154,10 +152,10 @@ def test_missing_mount_source_loses_no_files_silently(engine: DockerEngine, tmp_
             source.rmdir()
             if has_anonymous_volume:
                 with pytest.raises(Failed, match="cannot read the volume at /data"):
-                    await keep_files(store, record, make_spec(), old)
+                    await store.collect(make_task(), make_spec(), old, PathRules().is_data, 1.0)
             else:
-                await keep_files(store, record, make_spec(), old)
-                files = [each for each in store.locate("old").rglob("*") if not each.is_dir()]
+                await store.collect(make_task(), make_spec(), old, PathRules().is_data, 1.0)
+                files = [each for each in store.locate(task_id(1)).rglob("*") if not each.is_dir()]
                 assert [(each.name, each.read_text()) for each in files] == [("a", "a\n")]
             assert not source.exists()
 

@@ -4,29 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 from pathlib import Path
 
 import pytest
 
 from swarmbus.agent.core.cleanup import Retention
 from swarmbus.agent.core.firewall_rules import TaskEndpoint
-from swarmbus.agent.drivers.api import Exit, Failed, OwnFiles, Temporary
+from swarmbus.agent.drivers.api import Exit, Failed, Temporary
 from swarmbus.agent.drivers.fake import FakeController, FakeDriver
 from swarmbus.kit.messages.needed_images import ImageInstructions, NeededImageList
 from swarmbus.kit.model.specs import ContainerSpec, EndpointSpec, PortConfig
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Protocol, TaskState
-from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.leases import LEASE_LABEL
 from swarmbus.kit.runtime.host.system_commands import can_run_nft
-from tests.shell.applications.test_inherited_databases import VOLUME, request_move
-from tests.shell.applications.test_retained_files import write
 from tests.shell.images.test_image_cleanup import YEAR_S, Node
 from tests.shell.images.test_stack_images import age
 from tests.shell.networks.test_firewall_failures import NFT
 from tests.shell.volumes.test_agent_local_volumes import SPEC, in_virtual_time
-from tests.support.fakes.scripted_dispatcher import World, describe_tasks, make_spec, make_task, one_world, task_id
+from tests.support.fakes.scripted_dispatcher import World, make_spec, make_task, one_world, task_id
 from tests.support.running import run_async
 from tests.support.waiting import eventually
 
@@ -36,17 +31,10 @@ ONE, TWO = task_id(1), task_id(2)
 class Controller(FakeController):
     driver: Driver
 
-    async def locate_own_files(self) -> OwnFiles:
-        return OwnFiles(directory=str(self.driver.context.state_dir / self._bundle.id), since=2)
-
     async def wait(self) -> Exit:
         if self.driver.loses_tasks and self._running():
             raise Failed("cannot watch the task")
         return await super().wait()
-
-    async def remove(self) -> None:
-        shutil.rmtree(self.driver.context.state_dir / self._bundle.id, ignore_errors=True)
-        await super().remove()
 
     async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
         if not self.driver.responds:
@@ -75,29 +63,6 @@ class Driver(FakeDriver):
 
     async def free_storage(self, retention: Retention) -> None:
         self.cleanups.append(retention)
-
-
-def test_files_of_removed_task_survive_failed_copy_and_agent_restart(tmp_path: Path) -> None:
-    labels, obstacle = {PROGRAM: "here", STACK_LABEL: "shop"}, tmp_path / "worker/retained-files"
-    receiver = ContainerSpec(mounts=(VOLUME,), labels=request_move(ONE, "uploads"))
-
-    async def scenario(world: World) -> None:
-        dispatcher = world.dispatcher
-        async with world.agent(Driver()) as app:
-            dispatcher.assign(make_task(), specs=(make_spec(labels=labels),))
-            await dispatcher.saw(ONE, TaskState.RUNNING)
-            write(tmp_path / ONE, "uploads/logo")
-            obstacle.touch()
-            dispatcher.assign(removed=(ONE,))
-            await eventually(lambda: all(each["attempts"] for each in describe_tasks(app)))
-            obstacle.unlink()
-            await eventually(lambda: not app.tasks.entries)
-        async with world.agent(Driver()):
-            dispatcher.assign(make_task(2, version=2), specs=(make_spec(version=2, container=receiver, labels=labels),))
-            await dispatcher.saw(TWO, TaskState.RUNNING)
-
-    in_virtual_time(tmp_path, scenario)
-    assert (tmp_path / "worker/volumes" / VOLUME.source / "uploads/logo").exists()
 
 
 def test_driver_receives_images_to_retain_and_registries_to_check(tmp_path: Path) -> None:
@@ -160,7 +125,8 @@ def test_task_with_volume_or_lease_is_stopped_before_it_is_reported_failed(tmp_p
 
 @pytest.mark.system
 def test_task_starts_only_with_firewall_rules_that_outlive_agent(tmp_path: Path, monkeypatch) -> None:
-    (write(tmp_path, "nft", NFT) / "nft").chmod(0o755)
+    (tmp_path / "nft").write_text(NFT)
+    (tmp_path / "nft").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     if not can_run_nft():
         pytest.skip("needs root")

@@ -40,7 +40,8 @@ def command(blog: Blog, output: list[str] | None = None, **options: Any) -> Depl
 
 
 async def deploy(blog: Blog, web: dict[str, Any], name: str = "blog", **others: Any) -> Any:
-    content = render(web=web, **others)
+    volumes = {each["source"]: {} for each in web.get("volumes", ()) if isinstance(each, dict)}
+    content = render({"volumes": volumes, **others.pop("file", {})}, web=web, **others)
     return await deploy_stack(blog.client, content=content, name=name, resolve_image="never", check_path=None)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -16,13 +15,12 @@ from swarmbus.features.applications.workflows.settings import change_settings, s
 from swarmbus.features.releases.core.control import list_records
 from swarmbus.features.releases.core.remedies import find_rollback_command, suggest_rollback
 from swarmbus.features.releases.records import ReleaseState
-from swarmbus.features.releases.workflows.deploying import variable_changes
 from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
-from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.storage.app_directories import PERSISTENT_PATHS
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, is_in_maintenance
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
-from swarmbus.kit.model.workloads.persistent_paths import Links, get_links, prefix_links
+from swarmbus.kit.model.workloads.persistent_paths import build_mount, list_volume_paths
 from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes
 from swarmbus.operations.scaling import parse_service_size
 from swarmbus.operations.variables_record import fetch_variables
@@ -43,11 +41,13 @@ async def add_domain(blog: Blog, app: str = "blog") -> None:
     )
 
 
-def link(*paths: str) -> list[str]:
-    return [each.replace("$", "$$") for each in prefix_links(Links(entries=paths), ["serve"])]
+def mount(app: str, *paths: str) -> list[dict[str, str]]:
+    return [
+        {"type": "volume", "source": build_mount(app, each).source.partition("_")[2], "target": each} for each in paths
+    ]
 
 
-def test_rollback_restores_image_of_deployment_that_was_not_recorded(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deployment_that_was_not_recorded_is_undone_for_each_service(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarmbus.features.releases.workflows.deploying.deployment.PACKED_PLAN_BYTES_MAX", 0)
     first, second = (f"127.0.0.1:4250/blog:v{number}@sha256:{number:064}" for number in (1, 2))
 
@@ -58,7 +58,9 @@ def test_rollback_restores_image_of_deployment_that_was_not_recorded(run: Any, m
             built = replace(file, services=(with_image(file.services[0], image, ()),))
             await command(blog, resolve_image="never").run(built)
         assert await blog.outcomes() == []
-        await blog.roll_back()
+        with pytest.raises(NotFound, match="swarmctl service rollback"):
+            await blog.roll_back()
+        await blog.client.services.rollback("blog_web")
         assert blog.images() == {"web": first}
 
     run(test)
@@ -127,19 +129,6 @@ def test_rollback_undoes_autoscaling_ranges(run: Any) -> None:
     run(test)
 
 
-def test_rollback_undoes_variable_when_unsaved_data_defers_it(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(blog: Blog) -> None:
-        for image in "v1", "v2":
-            await deploy(blog, process(image))
-        await set_mode(blog, "a")
-        await blog.roll_back()
-        assert await read_web(blog) == ("v2", None, 1)
-
-    part = AsyncMock(list_pending_paths=AsyncMock(return_value=["media"]))
-    monkeypatch.setattr(variable_changes, "load_parts", lambda _: [part])
-    run(test)
-
-
 def test_rollback_undoes_setting_that_changed_no_process(run: Any) -> None:
     async def test(blog: Blog) -> None:
         for image in "v1", "v2":
@@ -186,18 +175,18 @@ def test_rollback_names_kept_variables_when_it_changes_no_process(run: Any) -> N
 
 def test_rollback_keeps_persistent_paths_that_are_in_use(run: Any) -> None:
     async def test(blog: Blog) -> None:
-        await deploy(blog, process("v1", entrypoint=link("media")))
-        await change_variables(command(blog), "blog", {PERSISTENT_PATHS: "media", "MODE": "a"})
+        await deploy(blog, process("v1", volumes=mount("blog", "/media")))
+        await change_variables(command(blog), "blog", {PERSISTENT_PATHS: "/media", "MODE": "a"})
         await blog.roll_back()
-        assert (await fetch_variables(blog.client, "blog")).values == {PERSISTENT_PATHS: "media"}
+        assert (await fetch_variables(blog.client, "blog")).values == {PERSISTENT_PATHS: "/media"}
 
     run(test)
 
 
 def test_promotion_keeps_domains_and_paths_and_names_missing_paths(run: Any) -> None:
     async def test(blog: Blog) -> None:
-        await deploy(blog, process("v1", ports=["80"], entrypoint=link("media")))
-        staged = process("v2", entrypoint=link("media", "uploads"))
+        await deploy(blog, process("v1", ports=["80"], volumes=mount("blog", "/media")))
+        staged = process("v2", volumes=mount("staging", "/media", "/uploads"))
         await deploy(blog, {**staged, "ports": ["80"]}, "staging", worker=staged)
         for app in "blog", "staging":
             await add_domain(blog, app)
@@ -205,8 +194,8 @@ def test_promotion_keeps_domains_and_paths_and_names_missing_paths(run: Any) -> 
         await promote_app(command(blog, output := []), "staging", "blog")
         assert (blog.images(), get_ports(blog)) == ({"web": "v2", "worker": "v2"}, ports)
         assert blog.spec("web").annotations.labels[DOMAINS_LABEL] == "blog.example.org"
-        assert get_links(blog.spec("web").task).entries == ("media",)
-        assert "only staging stores uploads on a volume" in str(output)
+        assert list_volume_paths(blog.spec("web")) == ["/media"]
+        assert "only staging stores /uploads on a volume" in str(output)
 
     run(test)
 

@@ -25,22 +25,18 @@ from swarmbus.addons.images.archive import load_archive
 from swarmbus.addons.images.store import BlobStore
 from swarmbus.agent.drivers.api import NoSpace, Rejected, Retention, Temporary
 from swarmbus.agent.drivers.process.app_cache import LINKED_BYTES_MIN, AppCache, CachedAppDirectories
-from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
 from swarmbus.agent.drivers.process.unpack_checks import APP_LIMITS, Limits
 from swarmbus.agent.taskd.records import User
 from swarmbus.features.applications.builders import source_files as sender
 from swarmbus.features.applications.builders.app_image import CHUNK_BYTES_MIN, pack_files
 from swarmbus.features.applications.builders.packaging import pack_app_files
 from swarmbus.features.applications.builders.toolchain import RUNTIME_CHANGES, Toolchain
-from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.package_prefix import PLACEHOLDER
 from tests.support.components.image_nodes import ImageNode, chunk_boundary_names, served
 from tests.support.hosts.small_disk import SmallDisk, is_possible
 from tests.support.inputs.source_apps import pack_application, write_files
-from tests.support.running import run_async
 from tests.support.third_party.python_trees import FOREIGN_ARCH, NATIVE_ARCH, patch_executable
-from tests.support.waiting import eventually
 
 UNPRIVILEGED_USER = User(65534, 65534)
 FILES = 20_000
@@ -482,46 +478,6 @@ def test_application_download_fails_for_container_image_or_unreachable_image_ser
     port = images.for_engine.server_port
     with pytest.raises(Temporary, match="the images service is not responding"):
         programs(tmp_path).get(name.replace(f":{port}/", ":9/"), ignore_progress)
-
-
-@pytest.mark.parametrize("next_task", ["same version", "other version", "root", "after removal"])
-def test_standby_copy_is_used_only_if_it_equals_new_copy(images: Images, tmp_path: Path, next_task: str) -> None:
-    cache, service = programs(tmp_path), ServiceId("web")
-    trees = [
-        cache.get(images.upload(write_files(tmp_path / text, {"a/run": text})), print).app for text in ("one", "two")
-    ]
-    for each in trees:
-        write_files(cache.cached_directory_path(each), {"node_modules/x": "shared through a hard link"})
-    is_root = os.geteuid() == 0
-    old_user, new_user = (UNPRIVILEGED_USER, User(65533, 65533)) if is_root else (None, None)
-    tree, user = trees[next_task == "other version"], None if next_task == "root" else new_user
-    old, work, expected = tmp_path / "old", tmp_path / "new/work", tmp_path / "expected"
-    for directory in (old, work, expected):
-        directory.mkdir(parents=True)
-
-    async def scenario() -> None:
-        copies = StandbyCopies(cache)
-        copies.start_copy(service, old, trees[0], old_user)
-        if next_task == "after removal":
-            await copies.release(old)
-            assert copies.claim(service, work.parent) is None
-            return
-        copy = await eventually(lambda: copies.claim(service, work.parent))
-        assert copies.claim(service, work.parent) is None
-        os.utime(copy.path / "a/run", (1, 1))
-        with (copy.path / "a/run").open() as original:
-            copies.provide_app_files(work, tree, user, copy)
-            is_reused = os.path.samestat(os.fstat(original.fileno()), (work / "a/run").stat())
-        assert is_reused == (next_task == "same version" or (next_task == "root" and not is_root))
-        assert not copy.path.exists()
-        assert (work / "a/run").stat().st_mtime > 1
-        cache.copy_app_to_task_directory(expected, tree, user)
-        for name in ("a", "a/run", "node_modules/x"):
-            got, wanted = (work / name).stat(), (expected / name).stat()
-            assert (got.st_uid, got.st_mode, got.st_nlink) == (wanted.st_uid, wanted.st_mode, wanted.st_nlink)
-        assert (work / "a/run").read_text() == (expected / "a/run").read_text()
-
-    run_async(scenario())
 
 
 def test_link_resolution_has_one_budget_for_whole_application(images: Images, tmp_path: Path) -> None:

@@ -5,17 +5,15 @@ from __future__ import annotations
 import io
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
 from swarmbus import deploy_directory
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.applications import task_data
 from swarmbus.features.applications.cli import deploy as deploy_command
 from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
 from swarmbus.features.applications.detection.needs.model import AppNeeds, VariableNeed, VariableRole
-from swarmbus.features.applications.workflows.data import carried_data
 from swarmbus.features.applications.workflows.source import app_setup
 from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
@@ -25,7 +23,6 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.operations.variables_record import fetch_variables
 from tests.shell.applications.test_app_variables import effective_env, store, with_client
 from tests.support.fakes.control_server import ControlServer, ServedSocket
-from tests.support.fakes.written_files import DATABASE_NEXT_TO_CODE, report_written
 
 STACK = 'services:\n  web: {image: "web:1", ports: ["80"], deploy: {labels: {swarmbus.program: here}}}\n'
 VARIABLES = (
@@ -178,37 +175,6 @@ def test_stack_deploy_never_drops_persistent_path_unasked(server: ControlServer,
     assert main(command) != 0
     assert "seeing its data in /app/data" in capsys.readouterr().err
     assert main([*command, "--drop-settings"]) == 0
-
-
-def test_env_set_warns_first_and_waits_for_pending_volume(
-    server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture
-) -> None:
-    assert deploy() == 0
-    report_written(monkeypatch, DATABASE_NEXT_TO_CODE)
-    monkeypatch.setattr(task_data, "list_running_tasks", AsyncMock(return_value=[Mock()]))
-    capsys.readouterr()
-    assert main(["env", "set", "--detach", "shop", "A=1", "DISABLE_DATABASE_COPY=1"]) == 0
-    assert "start without" in capsys.readouterr().err
-    for assignment in ("PERSISTENT_PATHS=/app/uploads", "A=2"):
-        assert main(["env", "set", "--detach", "shop", assignment]) == 0
-    assert "start without" not in capsys.readouterr().err
-    monkeypatch.setattr(carried_data, "fetch_files", AsyncMock(return_value=[]))
-    assert (effective_env(server)["A"], read_stored()["A"]) == ("1", "2")
-    assert deploy() == 0
-    assert main(["env", "set", "--detach", "shop", "A=3"]) == 0
-    assert effective_env(server)["A"] == "3"
-
-
-def test_changed_variable_warns_when_application_falls_back_to_sqlite(
-    server: ControlServer, monkeypatch: pytest.MonkeyPatch, capsys: Capture
-) -> None:
-    assert deploy() == 0
-    monkeypatch.setattr(Deployment, "_start", AsyncMock())
-    report_written(monkeypatch, DATABASE_NEXT_TO_CODE)
-    monkeypatch.setattr(carried_data, "fetch_files", AsyncMock(return_value=[]))
-    capsys.readouterr()
-    assert main(["env", "set", "shop", "DATABASE_URL="]) == 0
-    assert "wrote /app/a.db outside a volume" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("server")

@@ -14,7 +14,6 @@ from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from tests.shell.applications.test_app_variables import deploy, server, store, with_client  # noqa: F401
 from tests.shell.permissions.test_redeployment_safety import OWN, deploy_services, process
-from tests.support.fakes.written_files import UPLOADS, report_written
 
 pytestmark = pytest.mark.usefixtures("server")
 VALUES = {"APP_KEY": "c2hvcnQ", "DEBUG": "0"}
@@ -58,15 +57,3 @@ def test_stack_rm_removes_variables_only_without_data(url: str, has_data: bool) 
     deploy_services(web=process())
     with_client(lambda client: store(client, URL=url))
     assert bool(remove_stack().values) is has_data
-
-
-def test_variables_stay_while_nodes_keep_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retained_variables, "fetch_cluster_time", clock := AsyncMock(return_value=0))
-    with_client(lambda client: store(client, **VALUES))
-    deploy_services(web=process())
-    report_written(monkeypatch, UPLOADS)
-    assert remove_stack().values == VALUES
-    clock.return_value = 7 * 86400
-    assert remove_stack().values == VALUES
-    clock.return_value = 8 * 86400
-    assert not remove_stack().values

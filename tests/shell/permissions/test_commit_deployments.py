@@ -19,7 +19,6 @@ from swarmbus.features.applications.git import commit_deploy
 from swarmbus.features.applications.git.checkout import check_out
 from swarmbus.features.applications.git.commit_deploy import CommitSource, check_commit, deploy_commit, is_retryable
 from swarmbus.features.applications.git.losses import list_lost_data
-from swarmbus.features.applications.workflows.data import written_files
 from swarmbus.features.applications.workflows.source.app_source import read_commit
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
@@ -29,7 +28,6 @@ from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import AppVariables, store_changes
 from swarmbus.spec.stack.file import parse_stack_files
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
-from tests.support.fakes.written_files import UPLOADS, report_written
 from tests.support.inputs.git_repositories import Repository
 from tests.support.running import run_async
 
@@ -181,20 +179,6 @@ def test_commit_can_change_committed_variable_but_not_drop_volume(run: Any, repo
         await deploy(blog, repository, stack(environment={"MODE": "new"}, **volumes))
         with pytest.raises(FailedPrecondition, match="would lose volume blog_data of blog_web"):
             await deploy(blog, repository, stack())
-
-    run(test)
-
-
-def test_commit_stops_before_losing_files(run: Any, repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(blog: Blog) -> None:
-        await deploy(blog, repository, stack())
-        report_written(monkeypatch, UPLOADS)
-        monkeypatch.setattr(commit_deploy, "fetch_files", written_files.fetch_files)
-        with pytest.raises(FailedPrecondition, match="the files that it wrote to /app/uploads"):
-            await deploy(blog, repository, stack(image="web:2"))
-        for value in "", "/app/uploads":
-            await store_changes(blog.client, "blog", VariableChanges(values={"PERSISTENT_PATHS": value}))
-            assert await deploy(blog, repository, {})
 
     run(test)
 

@@ -219,9 +219,10 @@ def test_service_commands_warn_about_operators_volume(
         assert "volume shop_data, which an operator" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("directory", ["", "/srv/media"])
-def test_unused_persistent_volume_needs_confirmation(server: ControlServer, directory: str) -> None:
-    mount = build_mount("shop", directory)
+@pytest.mark.parametrize("name", ["", "shop_persistent-files"])
+def test_unused_persistent_volume_needs_confirmation(server: ControlServer, name: str) -> None:
+    mount = build_mount("shop", "/srv/media")
+    mount = replace(mount, source=name or mount.source)
     text = f"services: {{web: {{image: web, volumes: ['/etc:/host', 'kept:{mount.target}']}}}}\n"
     text += f"volumes: {{kept: {{name: {mount.source}}}}}"
     server.commit(create(Extension(id="users", spec=KIND_SPEC)), create(build_account(OPERATOR)))

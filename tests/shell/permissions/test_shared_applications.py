@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
-from swarmbus.features.applications import task_data
 from swarmbus.features.applications.core.sharing import select_database_objects
 from swarmbus.features.applications.workflows import sharing
 from swarmbus.features.applications.workflows.promotion import promote_app
@@ -32,7 +30,7 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PROGRAM, VariableChanges
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.state.transaction import create
 from swarmbus.operations.context import CallbackReporter, Context
@@ -168,19 +166,6 @@ def test_sharing_changes_nothing_when_operators_cannot_have_setting(
         with pytest.raises(FailedPrecondition, match=f"cannot share blog: .*{reason}"):
             await share(blog)
         assert (blog.spec("web"), set(blog.state.networks), await blog.outcomes()) == before
-
-    run(test)
-
-
-@pytest.mark.usefixtures("capable_nodes")
-def test_sharing_restarts_no_task_whose_data_awaits_its_volume(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(blog: Blog) -> None:
-        await deploy_app(blog)
-        await store_changes(blog.client, "blog", VariableChanges(values={PERSISTENT_PATHS: "/app/uploads"}))
-        monkeypatch.setattr(task_data, "list_running_tasks", AsyncMock(return_value=["task"]))
-        with pytest.raises(FailedPrecondition, match="would delete the data in /app/uploads"):
-            await share(blog)
-        assert not is_confined(blog.spec("web").task)
 
     run(test)
 

@@ -66,6 +66,7 @@ from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.state.transaction import build_remove_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.shell.permissions.test_sensitive_markers import Manager, run_manager
+from tests.support.fakes.app_files import skip_release_checks
 from tests.support.virtual_time import run_in_virtual_time
 from tests.support.waiting import eventually, scaled
 
@@ -148,8 +149,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[
         return ("the last words",)
 
     monkeypatch.setattr(Client, "last_log_lines", read_output)
-    for module in "task_data_part", "deployment":  # The fake agent doesn't respond to searches for a task's files.
-        monkeypatch.setattr(f"swarmbus.features.releases.workflows.deploying.{module}.load_parts", lambda _: ())
+    skip_release_checks(monkeypatch)
     monkeypatch.setattr("swarmbus.features.releases.workflows.stack.options._reject_for_user", lambda _: None)
 
     async def scenario(test: Callable[[Blog], Awaitable[None]]) -> None:

@@ -30,6 +30,7 @@ from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, ProgressEvent
 from swarmbus.operations.variables_record import fetch_variables
+from tests.support.fakes.app_files import skip_release_checks
 from tests.support.running import run_async
 from tests.support.simulated.autoscaled_swarm import an_autoscaled_spec
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
@@ -314,3 +315,8 @@ def test_deployment_of_only_a_secret_reports_held_update(tmp_path: Path, steps: 
 
     events: list[ProgressEvent] = []
     with_running_clock(test)()
+
+
+@pytest.fixture(autouse=True)
+def without_exec_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+    skip_release_checks(monkeypatch)

@@ -35,6 +35,31 @@ ANNOUNCED = {
     "LoginCheck: no JSON key outdated_nodes",
     "LoginCheck: no wire field outdated_nodes",
     "TaskStatus.lacked_room: removed",
+    "swarmctl app files: removed",
+    "variable SWARMBUS_VOLUME_PERSISTENT_FILES: removed",
+    "TaskReportsRequest: no wire field wants_databases",
+    *(
+        each.format(name)
+        for name in ("unsaved_databases", "written_files")
+        for each in (
+            "BlockingServices.{}: removed",
+            "Services.{}: removed",
+            "Heartbeat: no wire field {}",
+            "TaskReport.{}: removed",
+            "TaskReport: no JSON key {}",
+            "TaskReport: no wire field {}",
+        )
+    ),
+    *(
+        f"drivers.api.{name}: removed"
+        for name in (
+            "OwnFiles",
+            "SupportsFileExport",
+            "SupportsFileImport",
+            "SupportsOwnFiles",
+            "SupportsWakePreparation",
+        )
+    ),
     "TaskStatus.waiting: removed",
 }
 """The deliberate breaks, each of which has an upgrade step in the changelog."""

@@ -6,7 +6,6 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -16,7 +15,6 @@ from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from tests.shell.applications.test_app_variables import PRIVILEGED_STACK, deploy, effective_env, store, with_client
 from tests.shell.web.test_dashboard_permissions import TOKEN, fetch
 from tests.support.components.web_harness import WebHarness
-from tests.support.fakes.written_files import DATABASE_NEXT_TO_CODE, report_written
 from tests.support.hosts.ports import free_remote_api
 
 PATH = "/ui/variables/shop"
@@ -97,11 +95,12 @@ def test_edits_are_rejected_when_variables_or_effects_changed_after_preview(site
 def test_edits_are_rejected_when_variables_change_just_before_write(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def search(context: Any, *_: object, **__: object) -> None:
+    async def predict(context: Any, *_: object) -> tuple[()]:
         await store(context.client, A="theirs")
+        return ()
 
     body, _ = site.preview(A="mine")
-    monkeypatch.setattr(variable_edits, "protect_files", search)
+    monkeypatch.setattr(variable_edits.environment, "predict_steps", predict)
     assert site.send(PATH, body)[0] == 409
     assert read_stored().values == {"A": "theirs"}
 
@@ -120,22 +119,6 @@ def test_admin_only_process_receives_operator_value_only_after_approval(site: Si
     assert (read_stored().values, effective_env(site.server)) == ({"LD_PRELOAD": "x"}, {"MODE": "file"})
     assert site.save(A="1", LD_PRELOAD="x")[0] == 200
     assert read_stored().unapproved == set()
-
-
-def test_unsaved_database_blocks_edits_until_user_discards_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    report_written(monkeypatch, DATABASE_NEXT_TO_CODE)
-    assert "would start without its database /app/a.db" in site.save(A="1")[1]["message"]
-    assert read_stored().values == {}
-    body, reply = site.preview(A="1", DISABLE_DATABASE_COPY="1")
-    assert "start without /app/a.db" in reply["effects"]["notes"][0]
-    assert site.send(PATH, body)[0] == 200
-
-
-def test_database_that_appears_after_preview_stops_release(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    report_written(monkeypatch, DATABASE_NEXT_TO_CODE)
-    monkeypatch.setattr(variable_edits, "protect_files", AsyncMock())
-    assert "the variables are stored" in site.save(A="1")[1]["message"]
-    assert effective_env(site.server) == {"MODE": "file"}
 
 
 def test_attachment_is_listed_separately_and_cannot_be_edited(site: Site) -> None:

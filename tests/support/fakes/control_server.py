@@ -64,6 +64,7 @@ from swarmbus.kit.model.port_protections import build_removal_error, list_remove
 from swarmbus.kit.model.security.users import decode_user
 from swarmbus.kit.model.specs import Global, Replicated
 from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState
+from swarmbus.kit.model.storage.app_directories import CHECK_COMMAND
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import SystemClock
@@ -562,7 +563,9 @@ class ControlServer:
             at = float(self.calls["measure"])
             sample = commands.Measured(at=at, cpu_s=at / 4, memory_bytes=1 << 20)
             yield commands.ExecOutput(conversation_id=session_id, measured=sample)
-        yield commands.ExecOutput(conversation_id=session_id, pieces=(commands.OutputChunk(data=b"hello"),))
+        is_check = getattr(request.act, "argv", ())[:1] == CHECK_COMMAND
+        chunk = commands.OutputChunk(data=b"{}" if is_check else b"hello")
+        yield commands.ExecOutput(conversation_id=session_id, pieces=(chunk,))
         yield commands.ExecOutput(conversation_id=session_id, done=True, exit_code=0)
 
     async def _logs(self, context: Context, request: logs.SubscribeLogs) -> AsyncIterator[logs.LogBatch]:

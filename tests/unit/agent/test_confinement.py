@@ -116,7 +116,9 @@ def test_mount_target_of_confined_task_is_checked_after_template_expansion() -> 
 def test_volume_of_confined_task_cannot_overlap_working_directory(target: str) -> None:
     spec, work_dir = volumes(target), Path("/srv/node/t1/work")
     with pytest.raises(Rejected, match="overlaps a directory that the node provides"):
-        build_confined_sandbox_command(bundle(spec), spec, work_dir=work_dir, hidden=(), visible=(), volumes={})
+        build_confined_sandbox_command(
+            bundle(spec), spec, task_dir=work_dir.parent, work_dir=work_dir, hidden=(), visible=(), volumes={}
+        )
 
 
 @pytest.mark.system
@@ -126,6 +128,7 @@ def test_sandbox_hides_node_state_and_live_volumes_and_writes_only_to_own_data(i
     task = bundle(container(isolation=isolation, mounts=(first, replace(second, read_only=True))))
     task = dataclasses.replace(task, original_volume_paths={0: "/live/a", 1: "/live/b"}, task_socket="/lease/socket")
     context = PreparedTaskResources(
+        task_dir=Path("/t1"),
         work_dir=Path("/t1/work"),
         files={"SECRETS": "/secrets"},
         python=Path("/python"),

@@ -115,7 +115,9 @@ def test_uploaded_application_names_no_host_path(home_dir: Path) -> None:
     container = ContainerSpec(image="shop:1", command=("sh", f"{home_dir}/alone.py"), env=env)
     task = TaskSpec(driver="process", container=container)
     bundle = build_bundle(make_task(), make_spec(task=task), NodeFacts(id=NODE, hostname="h", platform=Platform()))
-    context = PreparedTaskResources(work_dir=Path("/work"), files={}, isolation=IsolationSettings(uid=7))
+    context = PreparedTaskResources(
+        task_dir=Path("/"), work_dir=Path("/work"), files={}, isolation=IsolationSettings(uid=7)
+    )
     assert find_named_paths(container) == ()
     assert str(home_dir) not in get_executable_search_path(container)
     assert "HOME=/work" in make_process(bundle, (), context).env
@@ -163,7 +165,9 @@ def test_task_gets_private_home_directory_unless_its_command_refers_to_host_home
     container = ContainerSpec(command=("sh", "-c", text))
     task = TaskSpec(driver="process", container=container)
     bundle = build_bundle(make_task(), make_spec(task=task), NodeFacts(id=NODE, hostname="h", platform=Platform()))
-    context = PreparedTaskResources(work_dir=Path("/work"), files={}, isolation=IsolationSettings(uid=7))
+    context = PreparedTaskResources(
+        task_dir=Path("/"), work_dir=Path("/work"), files={}, isolation=IsolationSettings(uid=7)
+    )
     variables = dict(entry.partition("=")[::2] for entry in make_process(bundle, (), context).env)
     assert variables["HOME"] == ("/work" if own else str(home_dir))
     assert variables["USER"] == "nobody"

@@ -114,7 +114,7 @@ def test_taskd_encodes_paths_and_commands_as_utf8_in_every_locale(tmp_path: Path
 
 def test_uploaded_application_gets_version_and_ca_bundle_variables() -> None:
     image = f"127.0.0.1:4250/shop:3f2a91c@sha256:{'0' * 64}"
-    context = PreparedTaskResources(work_dir=Path("/work"), files={}, python=Path("/trees/python"))
+    context = PreparedTaskResources(task_dir=Path("/"), work_dir=Path("/work"), files={}, python=Path("/trees/python"))
 
     def environment_of(*env: str) -> dict[str, str]:
         bundle = bundle_of("t1", ContainerSpec(image=image, command=("python",), env=env, isolation="none"))
@@ -135,7 +135,9 @@ def test_application_with_read_only_home_gets_runtime_directory_only_when_tmp_is
 
     def find_directory(isolation: IsolationSettings | None, **fields: object) -> str | None:
         bundle = bundle_of("t1", ContainerSpec(image="127.0.0.1:4250/shop:1", command=("gunicorn",), **fields))
-        context = PreparedTaskResources(work_dir=Path("/tasks/t1/work"), files={}, isolation=isolation)
+        context = PreparedTaskResources(
+            task_dir=Path("/tasks/t1"), work_dir=Path("/tasks/t1/work"), files={}, isolation=isolation
+        )
         return dict(each.split("=", 1) for each in build_taskd_spec(bundle, (), context).env).get("XDG_RUNTIME_DIR")
 
     rootless = IsolationSettings(sandboxed=True)

@@ -38,7 +38,9 @@ def test_native_process_joins_network_namespace_before_dropping_privileges() -> 
     attachment = get_task_network_namespace(bundle)
     assert attachment is not None
     assert attachment.address == "10.0.0.9", "the task must use the address that the node can route to"
-    context = process_spec.PreparedTaskResources(work_dir=Path("/work"), files={}, network=attachment)
+    context = process_spec.PreparedTaskResources(
+        task_dir=Path("/"), work_dir=Path("/work"), files={}, network=attachment
+    )
     arguments = process_spec.build_taskd_spec(bundle, (), context).network
     assert "--net=/run/netns/space" in arguments
     assert arguments[-1] == "/etc/netns/space/resolv.conf"

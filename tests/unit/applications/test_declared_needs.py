@@ -43,9 +43,6 @@ def depend_on(*names: str) -> dict[str, str]:
             {"Pipfile": "[packages]\npsycopg2 = '*'\nFlask_Migrate = '*'", "migrations/env.py": ""},
             [CREATE, "RELEASE_COMMAND='FLASK_APP=shop:app python -m flask db upgrade'"],
         ),
-        ({"Dockerfile": "FROM a\nENV DB=/data/a.db\nVOLUME /data /files"}, ["PERSISTENT_PATHS=/files"]),
-        ({"Dockerfile": "FROM a\nWORKDIR /app\nVOLUME /app/data /tmp"}, ["PERSISTENT_PATHS=data"]),
-        ({"Dockerfile": "FROM a\nWORKDIR /app\nVOLUME /app/src /etc /app", "src/a.js": ""}, []),
     ],
 )
 def test_setup_has_only_declared_items(tmp_path: Path, files: dict[str, str], expected: list[str]) -> None:
@@ -57,7 +54,7 @@ def test_setup_has_only_declared_items(tmp_path: Path, files: dict[str, str], ex
 @pytest.mark.parametrize("was_offered", [True, False])
 def test_working_application_gets_only_items_that_were_offered(tmp_path: Path, was_offered: bool) -> None:
     needs = detect_needs(write_files(tmp_path, depend_on("pg") | {".env.example": "JWT_SECRET="}), {})
-    offered = list_offered(plan_setup(needs, AppManifest(), AppState("shop")).items, can_keep_files=True)
+    offered = list_offered(plan_setup(needs, AppManifest(), AppState("shop")).items)
     plan = plan_setup(limit_to_offered(needs, offered * was_offered), AppManifest(), AppState("shop", has_worked=True))
     assert [each.is_automatic for each in plan.items] == [was_offered] * 2
 

@@ -9,7 +9,7 @@ import pytest
 
 from swarmbus.client.build import service_spec
 from swarmbus.features.applications.core.setup.model import AppState, DeployCommands, SetupPlan
-from swarmbus.features.applications.core.setup.planner import list_offered, plan_setup
+from swarmbus.features.applications.core.setup.planner import plan_setup
 from swarmbus.features.applications.core.setup.text import format_reminder
 from swarmbus.features.applications.detection.manifests.model import AppManifest, DeclaredVariable
 from swarmbus.features.applications.detection.needs.model import (
@@ -41,7 +41,6 @@ DJANGO = AppNeeds(
 ONLY_DATABASE = AppNeeds(databases=(POSTGRES,), sqlite_files=("db.sqlite3",))
 ATTACHED = KnownDatabase("shop_db", DatabaseKind.POSTGRES, "DATABASE", ("DATABASE_URL",), is_own=True, is_trusted=True)
 RETAINED = ATTACHED._replace(prefix="", variables=())
-MOUNT = "swarmctl env set shop PERSISTENT_PATHS=db.sqlite3 && swarmctl deploy --name shop"
 NO_MANIFEST = AppManifest()
 
 
@@ -119,7 +118,7 @@ def test_manifest_databases_of_one_kind_get_their_own_names() -> None:
 @pytest.mark.parametrize(
     "state",
     [
-        {"has_unsaved_data": True, "has_worked": True},
+        {"has_files": True, "has_worked": True},
         {"persistent_paths": ("db.sqlite3",), "has_volumes": True, "has_worked": True},
         {"has_stack_file": True, "has_mounts": True, "has_volumes": True, "has_worked": True},
         {"has_volumes": True},
@@ -135,27 +134,15 @@ def test_setup_offers_database_when_volume_has_only_uploads() -> None:
     assert list_remedies(found) == ["swarmctl db create shop_db --attach shop"]
 
 
-def test_setup_keeps_sqlite_file_of_running_task() -> None:
-    found = plan(ONLY_DATABASE, unsaved_files=("db.sqlite3",), has_unsaved_data=True, has_worked=True)
-    assert list_remedies(found) == [MOUNT]
-    assert found.notes[0].endswith("to start over with PostgreSQL: swarmctl db create shop_db --attach shop")
-
-
 def test_setup_lists_required_database_but_does_not_create_it_next_to_unexpected_sqlite_file() -> None:
-    (item,) = plan(AppNeeds(databases=(POSTGRES,)), has_unsaved_data=True, has_worked=True).items
+    (item,) = plan(AppNeeds(databases=(POSTGRES,)), has_files=True, has_worked=True).items
     assert (item.remedy, item.is_automatic) == ("swarmctl db create shop_db --attach shop", False)
 
 
-def test_setup_stores_only_paths_that_deployment_accepts() -> None:
-    needs = AppNeeds(sqlite_files=("/tmp/a.db", "../b.db", "c,d.db", "var/data"))
-    assert list_remedies(plan(needs)) == ["swarmctl env set shop PERSISTENT_PATHS=file:var/data"]
-    assert plan(needs, is_native=False) == SetupPlan()
-
-
-def test_optional_database_is_mentioned_and_its_sqlite_file_is_added_to_volume() -> None:
+def test_optional_database_is_only_mentioned() -> None:
     needs = ONLY_DATABASE._replace(databases=(POSTGRES._replace(is_optional=True),))
     found = plan(needs, environment={"PERSISTENT_PATHS": "uploads"}, persistent_paths=("uploads",))
-    assert list_remedies(found) == ["swarmctl env set shop PERSISTENT_PATHS=uploads,db.sqlite3"]
+    assert not found.items
     assert found.notes[0].startswith("optional: PostgreSQL")
 
 
@@ -192,12 +179,10 @@ def test_setup_never_creates_unmanaged_database() -> None:
     assert (postgres.remedy, postgres.is_automatic) == ("swarmctl env set shop DATABASE_URL=VALUE", False)
 
 
-def test_stack_file_gets_lines_for_migration_and_volume() -> None:
-    migration, volume = plan(DJANGO._replace(databases=(), variables=()), has_stack_file=True).items
+def test_stack_file_gets_lines_for_migration() -> None:
+    (migration,) = plan(DJANGO._replace(databases=(), variables=()), has_stack_file=True).items
     assert '["sh", "-c", "python manage.py migrate"]' in migration.remedy
-    assert "volumes:" in volume.remedy
     assert not migration.is_automatic
-    assert not volume.is_automatic
 
 
 def test_commands_quote_or_omit_text_from_repository() -> None:
@@ -253,30 +238,3 @@ def test_setup_never_switches_working_application_from_remote_default(is_remote:
 def test_preview_migrates_only_its_own_database(needs: AppNeeds, state: dict[str, Any], is_automatic: bool) -> None:
     items = plan(needs._replace(migration=DJANGO.migration), is_preview=True, **state).items
     assert [each.is_automatic for each in items if each.subject == "a migration"] == [is_automatic]
-
-
-def test_volume_for_unsaved_data_precedes_commands_that_restart_tasks() -> None:
-    found = plan(DJANGO, unsaved_files=("db.sqlite3",), has_unsaved_data=True, has_worked=True)
-    assert found.items[0].remedy == MOUNT
-    lines = format_reminder("shop", found.items, DeployCommands(), has_failed=True)
-    assert lines[-3:-1] == [f"    {MOUNT}", "    swarmctl env set shop DATABASE_URL=VALUE API_TOKEN=VALUE"]
-
-
-def test_setup_mounts_volume_of_removed_stack() -> None:
-    found = plan(ONLY_DATABASE, has_volumes=True)
-    assert [(each.remedy, each.values) for each in found.items] == [(MOUNT, {"PERSISTENT_PATHS": "db.sqlite3"})]
-    assert found.notes[0].startswith("shop has an unused volume")
-
-
-def test_setup_offers_to_keep_files_only_if_no_other_command_precedes_it() -> None:
-    items = plan(DJANGO).items
-    assert {"weak_key", "postgres"} <= set(list_offered(items, can_keep_files=True))
-    assert "sqlite" not in list_offered(items, can_keep_files=True)
-    assert "sqlite" in list_offered([each for each in items if each.is_automatic], can_keep_files=True)
-    assert list_offered((), can_keep_files=True) == ()
-
-
-def test_data_directories_share_one_variable_with_sqlite_files() -> None:
-    needs = AppNeeds(sqlite_files=("a.db", "data/b.db"), data_paths=("data",))
-    assert [each.values for each in plan(needs).items] == [{"PERSISTENT_PATHS": "a.db,data"}]
-    assert not plan(needs, persistent_paths=("a.db", "data")).items

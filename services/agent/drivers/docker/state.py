@@ -37,7 +37,7 @@ ANONYMOUS: Final = "com.docker.volume.anonymous"
 """The label that Engine 24 and later set on anonymous volumes."""
 _NO_NAME: Final = ("<none>", "moby-dangling@")
 """The prefixes of the placeholders that engines list for an image without a name."""
-_UNNAMED: Final = re.compile("[0-9a-f]{64}")
+ANONYMOUS_VOLUME: Final = re.compile("[0-9a-f]{64}")
 """Matches the names that the engine generates for anonymous volumes."""
 
 
@@ -152,7 +152,7 @@ class LocalVolume(msgspec.Struct, frozen=True):
     @property
     def is_persistent(self) -> bool:
         """Whether the volume is named and stored on this node. Other volumes are removed with their container."""
-        is_anonymous = ANONYMOUS in (self.labels or {}) or _UNNAMED.fullmatch(self.name) is not None
+        is_anonymous = ANONYMOUS in (self.labels or {}) or ANONYMOUS_VOLUME.fullmatch(self.name) is not None
         return is_stored_on_node(self.driver, self.options or {}) and not is_anonymous
 
     def describe_mismatched_settings(self, driver: str, options: Mapping[str, str]) -> str:
@@ -194,6 +194,7 @@ class MountPoint(msgspec.Struct, frozen=True):
 
     name: str = msgspec.field(default="", name="Name")
     source: str = msgspec.field(default="", name="Source")
+    destination: str = msgspec.field(default="", name="Destination")
     is_writable: bool = msgspec.field(default=True, name="RW")
 
 
@@ -307,6 +308,7 @@ class InspectedContainer(msgspec.Struct, frozen=True):
     network: NetworkSettings = msgspec.field(name="NetworkSettings")
     host_config: ContainerHostConfig = msgspec.field(default=ContainerHostConfig(), name="HostConfig")
     created: str = msgspec.field(default="", name="Created")
+    mounts: tuple[MountPoint, ...] = msgspec.field(default=(), name="Mounts")
 
     @property
     def started(self) -> bool:

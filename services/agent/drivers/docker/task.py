@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import posixpath
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
+import msgspec
 from msgspec import structs
 
 from swarmbus.agent.core.driver_results import build_node_exit
@@ -19,9 +21,9 @@ from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.core.task_bundle import Payload, PayloadKind
 from swarmbus.agent.drivers import api
+from swarmbus.agent.drivers.docker import app_files
 from swarmbus.agent.drivers.docker.devices import add_gpu_hint_to_error, allocated_devices
 from swarmbus.agent.drivers.docker.exec import DockerAttachSession, DockerExecSession
-from swarmbus.agent.drivers.docker.file_export import create_archive, extract_archive, select_exports
 from swarmbus.agent.drivers.docker.images import ImagePuller
 from swarmbus.agent.drivers.docker.log_limit import create_with_log_limit
 from swarmbus.agent.drivers.docker.log_stream import LogReader
@@ -45,6 +47,7 @@ from swarmbus.agent.drivers.docker.spec import (
     ignored_log_options_note,
 )
 from swarmbus.agent.drivers.docker.state import (
+    ANONYMOUS_VOLUME,
     InspectedContainer,
     build_port_statuses,
     convert_container_stats,
@@ -52,7 +55,7 @@ from swarmbus.agent.drivers.docker.state import (
     format_port_and_protocol,
     parse_engine_timestamp,
 )
-from swarmbus.agent.drivers.file_trees import list_skipped_paths
+from swarmbus.agent.drivers.file_trees import ROOTS_FILE, read_roots
 from swarmbus.agent.drivers.local_volumes import build_missing_directory_error
 from swarmbus.agent.drivers.task_files import TaskFile, TaskFileStore, files_by_index, get_container_path
 from swarmbus.agent.drivers.task_ports import ChosenPort
@@ -65,13 +68,15 @@ from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
 from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
+from swarmbus.kit.model.storage.app_directories import PATHS_MAX, is_covered
 from swarmbus.kit.model.workloads.leases import has_lease
-from swarmbus.kit.model.workloads.persistent_paths import is_covered
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.resolver import read_search_domains
 from swarmbus.kit.runtime.notifier import wait_at_most
 
 if TYPE_CHECKING:
+    from tarfile import TarInfo
+
     from swarmbus.agent.drivers.docker.engine import DockerEngineClient
 
 
@@ -137,12 +142,17 @@ class DockerController:
         if await self._find_container() is not None:
             raise api.AlreadyPrepared("the task is already prepared")
         notes = (
-            await self._fetch_image(),
+            await self._fetch_image(bundle.container.image),
             await self._volume_mismatch_note(),
             ignored_log_options_note(bundle, engine),
         )
         note = "; ".join(filter(None, notes))
         files = self._write_secrets_and_configs()
+        if bundle.checkout:
+            roots = app_files.build_root_mounts(bundle.container, bundle.checkout, read_roots(Path(bundle.checkout)))
+            bundle = replace(
+                bundle, container=structs.replace(bundle.container, mounts=(*bundle.container.mounts, *roots))
+            )
         try:
             with ExitStack() as on_failure:
                 on_failure.callback(self._release_host_ports)
@@ -471,39 +481,93 @@ class DockerController:
         container = await self._require_started_container()
         return await asyncio.to_thread(find_container_cgroups, container.id, container.state.pid)
 
-    async def locate_own_files(self) -> api.OwnFiles | None:
-        container = await self._require_started_container()
-        pid = container.state.pid
-        # The cgroups show that the process is the container's, and not an unrelated one in this PID namespace.
-        if not pid or await asyncio.to_thread(find_container_cgroups, container.id, pid) is None:
-            return None
-        return self._describe_own_files(container, f"/proc/{pid}/root")
+    async def export_app(self, image: str, checkout: Path, roots: Mapping[str, str]) -> None:
+        """Only root can keep the files' owners, and only if the engine doesn't map its users to others."""
+        if os.geteuid() or not {"userns", "rootless"}.isdisjoint((await self._engine.get_features()).security):
+            return
+        await self._fetch_image(image)
+        name = f"swarmbus-export-{self._bundle.id}"
+        with suppress(NotFound):
+            await self._engine.remove(name)
+        await self._engine.create(name, {"Image": image, "Entrypoint": ["none"], "NetworkDisabled": True})
+        try:
+            container = await self._engine.inspect(name)
+            assert container is not None, "the container was just created"
+            roots = app_files.choose_roots(container.config.working_dir, container.config.volumes or (), roots)
+            for root, path in roots.items():
+                (checkout / root).mkdir(mode=0o755)
+                extract = partial(app_files.extract_archive, checkout, root, lambda *_: True)
+                with suppress(NotFound):
+                    await self._engine.read_archive(name, f"{path}/.", extract)
+            (checkout / ROOTS_FILE).write_bytes(msgspec.json.encode(roots))
+        finally:
+            await asyncio.shield(self._engine.remove(name))
 
-    async def export_own_files(self, directory: Path, paths: Collection[str]) -> api.OwnFiles:
-        container = await self._require_started_container()
-        files = self._describe_own_files(container, str(directory))
-        changes = await self._engine.list_changes(container.id)
-        anonymous = (*(container.config.volumes or ()), *(each.target for each in self._bundle.container.mounts))
-        exports = select_exports(files, changes, [each.rstrip("/") for each in (*paths, *anonymous)])
+    def get_file_owner(self) -> None:
+        return None
+
+    async def list_own_files(self, is_data: Callable[[str], bool]) -> list[str]:
+        found: list[str] = []
+
+        def find_first(top: str, is_own: Callable[[str, TarInfo], bool], stream: IO[bytes]) -> None:
+            members = app_files.iter_archive(top, stream)
+            found.extend(
+                islice((path for path, member, _ in members if not member.isdir() and is_own(path, member)), 1)
+            )
+
+        await self._read_own_files(is_data, find_first, PATHS_MAX)
+        return found
+
+    async def export_own_files(self, is_data: Callable[[str], bool], directory: Path) -> None:
         with ExitStack() as placeholders:
             self._create_missing_mount_sources(placeholders)
-            unread = await self._export_paths(container, exports, partial(extract_archive, files, changes))
-        if volumes := [each for each in unread if is_covered(each, anonymous)]:
+            await self._read_own_files(is_data, partial(app_files.extract_archive, directory), None)
+
+    async def _read_own_files(
+        self,
+        is_data: Callable[[str], bool],
+        read: Callable[[str, Callable[[str, TarInfo], bool], IO[bytes]], None],
+        archives_max: int | None,
+    ) -> None:
+        """Read the changes of the container's file system, and of its anonymous volumes."""
+        if (container := await self._find_container()) is None:
+            raise api.TaskGone(f"the container of task {self._bundle.id} is gone")
+        mounted = {each.destination: each for each in container.mounts}
+        anonymous = [
+            path for path, each in mounted.items() if ANONYMOUS_VOLUME.fullmatch(each.name) and is_data(f"{path}/")
+        ]
+        skipped = (
+            *mounted,
+            *(x for x in app_files.SYSTEM_DIRECTORIES if not is_covered(container.config.working_dir, [x])),
+        )
+        changed, since = await self._engine.list_changes(container.id), int(parse_engine_timestamp(container.created))
+        archives = app_files.select_archives(changed, lambda path: is_data(path) and not is_covered(path, skipped))
+
+        def is_own(path: str, member: TarInfo) -> bool:
+            if is_covered(path, anonymous):
+                is_written = member.isdir() or member.mtime >= since
+            else:
+                is_written = path in changed and not is_covered(path, skipped)
+            return is_written and is_data(f"{path}/" if member.isdir() else path)
+
+        paths = [*archives, *anonymous][:archives_max]
+        unread = await self._export_paths(
+            container, paths, lambda path, stream: read(posixpath.dirname(path), is_own, stream)
+        )
+        if volumes := [each for each in unread if each in anonymous]:
             raise api.Failed(f"cannot read the volume at {volumes[0]}, because another mount's source is missing")
         if unread:
-            await self._engine.read_file_system(container.id, partial(extract_archive, files, changes, "/", unread))
-        # The copy lacks the other files of the image's directories, which may be code.
-        shipped = {path for path, is_new in changes.items() if not is_new and not is_covered(path, exports)}
-        shipped |= {parent for parent in map(posixpath.dirname, exports) if not changes.get(parent)}
-        return replace(files, code_directories=files.code_directories | shipped, is_copy=True)
+            await self._engine.read_file_system(
+                container.id, partial(read, "/", lambda path, member: is_covered(path, unread) and is_own(path, member))
+            )
 
     async def _export_paths(
-        self, container: InspectedContainer, paths: list[str], extract: Callable[[str, list[str], IO[bytes]], None]
+        self, container: InspectedContainer, paths: list[str], extract: Callable[[str, IO[bytes]], None]
     ) -> list[str]:
         """Extract the paths that exist. Return those that can't be read, because a mount's source is missing."""
         for index, path in enumerate(paths):
             try:
-                await self._engine.read_archive(container.id, path, partial(extract, path, ["/"]))
+                await self._engine.read_archive(container.id, path, partial(extract, path))
             except NotFound:
                 try:  # Every container has this file.
                     await self._engine.read_archive(container.id, "/.dockerenv", lambda _: None)
@@ -527,24 +591,13 @@ class DockerController:
             cleanup.callback(self._files.remove_socket, task_id)
             self._files.listen_on_socket(task_id).close()
 
-    async def import_files(self, directory: Path, paths: Collection[str]) -> bool:
+    async def import_own_files(self, directory: Path) -> bool:
         container = await self._find_container()
         # Only root has kept the files' owners, and the engine rejects an archive for a read-only container.
-        if container is None or container.started or os.geteuid() != 0 or self._bundle.container.read_only:
+        if container is None or os.geteuid() != 0 or self._bundle.container.read_only:
             return False
-        written_at = parse_engine_timestamp(container.created) + 1
-        await self._engine.write_archive(container.id, partial(create_archive, directory, paths, written_at))
+        await self._engine.write_archive(container.id, partial(app_files.create_archive, directory))
         return True
-
-    def _describe_own_files(self, container: InspectedContainer, directory: str) -> api.OwnFiles:
-        payloads = {get_container_path(each) for each in self._bundle.payloads}
-        return api.OwnFiles(
-            directory=directory,
-            since=parse_engine_timestamp(container.created),
-            prefix="/",
-            skipped=list_skipped_paths(self._bundle.container) | payloads,
-            code_directories=frozenset({container.config.working_dir or "/"}),
-        )
 
     async def _find_container(self) -> InspectedContainer | None:
         """Return the task's container, ignoring an unrelated container with the same name."""
@@ -579,9 +632,9 @@ class DockerController:
         except TimeoutError:
             return False
 
-    async def _fetch_image(self) -> str:
+    async def _fetch_image(self, image: str) -> str:
         """Ensure that the image is on the node, and return the status message from ``Images.ensure_image``."""
-        image, stored = self._bundle.container.image, self._find_logins(self._bundle.id)
+        stored = self._find_logins(self._bundle.id)
         logins = (self._bundle.container.registry_auth, *(stored or ()))
         try:
             checks = self._checks_registry(self._bundle.id) and may_resolve_locally(image)

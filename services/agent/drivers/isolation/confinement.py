@@ -127,6 +127,7 @@ def build_confined_sandbox_command(
     bundle: TaskBundle,
     container: ContainerSpec,
     *,
+    task_dir: Path,
     work_dir: Path,
     hidden: Iterable[Path],
     visible: Iterable[Path],
@@ -145,7 +146,7 @@ def build_confined_sandbox_command(
     if is_build_task(bundle.spec.task) and any(each.is_relative_to(CACHE_DIR) for each in (*software, *writable)):
         raise Rejected(f"cannot build on a node that has its installation or state in {CACHE_DIR}")
     args = [*build_private_root_args(container.hostname or bundle.id)]
-    args += _build_temporary_directory_args(bundle, work_dir.with_name(BUILD_MOUNT_POINT))
+    args += _build_temporary_directory_args(bundle, task_dir / BUILD_MOUNT_POINT)
     args += ["--perms", "0755", "--dir", "/run"]
     # Add the spec's mounts first, because the task's other directories may be inside those mounts.
     for mount in container.mounts:
@@ -156,7 +157,7 @@ def build_confined_sandbox_command(
     for path in (*software, *shared, Path("/sys/devices/system/cpu")):
         args += _build_read_only_args(path)
     for name in _OWN_FILES:
-        args += ["--ro-bind", str(work_dir.parent / name), f"/etc/{name}"]
+        args += ["--ro-bind", str(task_dir / name), f"/etc/{name}"]
     args += ["--ro-bind", str(network.resolv_conf_path), "/etc/resolv.conf"]
     for path in dict.fromkeys(each.resolve() for each in (*_LOCAL_DATA, *hidden)):
         if path.is_dir() and any(map(path.is_relative_to, software)):

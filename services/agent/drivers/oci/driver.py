@@ -30,7 +30,6 @@ import msgspec
 
 from swarmbus.agent.core.driver_results import exit_from_code
 from swarmbus.agent.drivers import api
-from swarmbus.agent.drivers.file_trees import list_skipped_paths
 from swarmbus.agent.drivers.isolation.process import IsolationSettings
 from swarmbus.agent.drivers.oci import spec as oci_spec
 from swarmbus.agent.drivers.oci.runtime import OciRuntime, find_runtime, is_root, mount_overlay, unmount
@@ -188,16 +187,6 @@ class OciController(ProcessController):
         """Return the container's cgroups. Its processes are descendants of the runtime, which taskd started."""
         pid = read_task_processes(self._task_dir).pid
         return api.UsageSource(cgroups=await asyncio.to_thread(self.runtime.list_cgroups, self._id), pid=pid)
-
-    async def locate_own_files(self) -> api.OwnFiles | None:
-        container = self._require_bundle().container
-        return api.OwnFiles(
-            directory=str(self._rootfs if self._rootfs.is_mount() else self._directory / "upper"),
-            since=(self._directory / "prepared.json").stat().st_mtime,
-            prefix="/",
-            skipped=list_skipped_paths(container),
-            code_directories=frozenset({container.dir or "/"}),
-        )
 
     async def open_exec(self, command: api.Command) -> api.ExecSession:
         prepared = read_prepared_record(self._directory)

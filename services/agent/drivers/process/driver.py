@@ -41,7 +41,6 @@ from swarmbus.agent.drivers.process.builds.disks import find_missing_disk_requir
 from swarmbus.agent.drivers.process.builds.task import BuildController, ProxiedController
 from swarmbus.agent.drivers.process.prepared_record import read_prepared_record
 from swarmbus.agent.drivers.process.spec import BUILD_OPTIONS, OPTIONS
-from swarmbus.agent.drivers.process.standby_copies import StandbyCopies
 from swarmbus.agent.drivers.process.storage import ProcessStorage
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient, has_tasks
 from swarmbus.agent.drivers.task_files import TaskFileStore
@@ -93,7 +92,6 @@ class ProcessDriver:
             files=TaskFileStore.of(context.state_dir),
             storage=storage,
             free_space=context.free_space,
-            standby=StandbyCopies(storage.apps),
             log=context.log,
             no_sandbox=no_sandbox,
             allow_unsandboxed=context.allow_unsandboxed,

@@ -113,6 +113,7 @@ Real-time signals are included because systemd uses RTMIN+3 as its stop signal.
 class PreparedTaskResources(Struct, frozen=True, kw_only=True):
     """The node-local resources that were prepared for a task."""
 
+    task_dir: Path
     work_dir: Path
     """The default working directory."""
     files: Mapping[str, str]
@@ -226,14 +227,15 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
         sandbox_args = build_confined_sandbox_command(
             bundle,
             container,
+            task_dir=context.task_dir,
             work_dir=context.work_dir,
             hidden=context.hidden,
             visible=visible,
             volumes=context.volumes,
         )
     elif runs_in_sandbox(container, context.isolation):
-        own_files: tuple[Mount, ...] = (build_hosts_file_mount(context.work_dir.parent),) if container.hosts else ()
-        own_files += tuple(build_user_entry_mounts(context.work_dir.parent, container.mounts))
+        own_files: tuple[Mount, ...] = (build_hosts_file_mount(context.task_dir),) if container.hosts else ()
+        own_files += tuple(build_user_entry_mounts(context.task_dir, container.mounts))
         sandbox_args = sandbox.build_sandbox_command(
             bundle,
             replace(container, mounts=(*container.mounts, *own_files)),
@@ -249,7 +251,7 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
         namespaces += build_mount_view(container, user, context.state_dir, path)
         if user.uid:
             user = user._replace(groups=(*user.groups, get_tasks_group_id()))
-        if any(container.mounts[index].source for index in context.volumes):
+        if bundle.checkout or any(container.mounts[index].source for index in context.volumes):
             user = user._replace(groups=(*user.groups, get_volumes_group_id()))
     spec = TaskSpec(
         id=bundle.id,
@@ -379,7 +381,7 @@ def _build_environment(
         variables[TASK_SOCKET_VARIABLE] = bundle.task_socket
     variables |= build_runtime_env_vars(context.runtimes)
     if not runs_in_sandbox(container, context.isolation):
-        variables |= build_nss_wrapper_env_vars(context.work_dir.parent, context.runtimes.values())
+        variables |= build_nss_wrapper_env_vars(context.task_dir, context.runtimes.values())
     if container.image and not context.runtimes:
         variables["SWARMBUS_VERSION"] = split_image(container.image)[1]
         variables["SWARMBUS_APP_DIR"] = str(context.work_dir)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from signal import SIGKILL
@@ -21,11 +21,11 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmbus.agent.core.app_files import APP_ROOT
 from swarmbus.agent.core.driver_results import exit_from_code
 from swarmbus.agent.core.firewall_rules import TaskEndpoint
 from swarmbus.agent.core.ports import PortNeed, find_port_placeholders, has_port_placeholders
 from swarmbus.agent.drivers import api, task_files
-from swarmbus.agent.drivers.file_trees import copy_to_task
 from swarmbus.agent.drivers.isolation.confinement import (
     confine_exec_command,
     rename_secret_variables,
@@ -42,13 +42,12 @@ from swarmbus.agent.drivers.isolation.process import (
 )
 from swarmbus.agent.drivers.isolation.sandbox import may_read_keys
 from swarmbus.agent.drivers.local_volumes import chown_if_unused, make_volumes
+from swarmbus.agent.drivers.process import previous_release, task_logs
 from swarmbus.agent.drivers.process import spec as process_spec
-from swarmbus.agent.drivers.process import task_logs
 from swarmbus.agent.drivers.process.app_cache import FULL, CachedAppDirectories
 from swarmbus.agent.drivers.process.exec import exec_before_task_start, exec_in_running_task, read_task_processes
 from swarmbus.agent.drivers.process.hosts import write_hosts_file
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord, read_prepared_record
-from swarmbus.agent.drivers.process.standby_copies import StandbyCopies, StandbyCopy
 from swarmbus.agent.drivers.process.state_access import grant_tasks_access
 from swarmbus.agent.drivers.process.storage import ProcessStorage
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient
@@ -82,7 +81,7 @@ from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.runtime_images import is_runtime_image
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
-from swarmbus.kit.runtime.threads import await_completion
+from swarmbus.kit.runtime.threads import run_to_end
 from swarmbus.migrations import root_files
 
 NOT_FOUND: Final = 127
@@ -102,7 +101,6 @@ class SharedDriverState(Struct, frozen=True, kw_only=True):
     files: task_files.TaskFileStore
     storage: ProcessStorage
     free_space: Callable[[], Awaitable[None]]
-    standby: StandbyCopies
     log: Log
     no_sandbox: str = ""
     """Why this node can't create sandboxes, or empty if it can."""
@@ -133,6 +131,15 @@ class ProcessController:
         """The task's directory in taskd, which exists from just before the start until removal."""
         return self._client.tasks_dir / self._id
 
+    @property
+    def _checkout(self) -> Path | None:
+        link = self._require_bundle().checkout
+        return Path(link).readlink() if link and Path(link).is_dir() else None
+
+    @property
+    def _work_dir(self) -> Path:
+        return self._directory / "work" if (checkout := self._checkout) is None else checkout / APP_ROOT
+
     # -- operations
 
     async def update(self, bundle: api.TaskBundle) -> None:
@@ -155,15 +162,14 @@ class ProcessController:
                 await self._prepare_files(bundle)
 
     async def _prepare_files(self, bundle: api.TaskBundle) -> None:
-        program = await self._download_app_files(bundle)
+        program = await self._download_app_files(self._get_app_image_name(bundle))
         runtimes = await self._install_runtimes(bundle)
         ports = self._choose_ports(bundle)
-        standby = self._state.standby.claim(bundle.task.service_id, self._directory)
-        write = partial(self._prepare_task_on_disk, bundle, ports, program, runtimes, standby)
+        write = partial(self._prepare_task_on_disk, bundle, ports, program, runtimes)
         try:
             # Write the files in a thread so that the event loop isn't blocked. Disks are slow, and a thousand tasks may
             # arrive simultaneously.
-            await await_completion(asyncio.get_running_loop().run_in_executor(None, write))
+            await run_to_end(write)
         except BaseException as error:
             if read_prepared_record(self._directory) is None:
                 self._ports.release(ports)
@@ -222,7 +228,6 @@ class ProcessController:
 
     async def remove(self) -> None:
         """Stop the task if necessary, delete its directories, log, and files, and release its ports."""
-        await self._state.standby.release(self._directory)  # This comes first, because taskd deletes the directory.
         if self._may_exist_in_taskd():
             with contextlib.suppress(NotFound), translate_to_temporary_errors():
                 await self._client.remove(self._id)
@@ -302,14 +307,30 @@ class ProcessController:
     async def locate_usage(self) -> api.UsageSource | None:
         return read_task_processes(self._task_dir)
 
-    async def locate_own_files(self) -> api.OwnFiles | None:
-        since = (self._directory / "prepared.json").stat().st_mtime  # It is written after the application's files.
-        return api.OwnFiles(directory=str(self._directory / "work"), since=since)
+    async def export_app(self, image: str, checkout: Path, roots: Mapping[str, str]) -> None:
+        bundle, apps = self._require_bundle(), self._state.storage.apps
+        self._validate_task(bundle)
+        user = process_spec.get_effective_user(bundle.container, choose_isolation(bundle, self._state.no_sandbox))
+        (top := checkout / APP_ROOT).mkdir(mode=0o700)
+        if user is not None:
+            os.chown(top, user.uid, user.gid)
+        with apps.hold(image):
+            program = await self._download_app_files(image)
+            await run_to_end(apps.copy_app_to_task_directory, top, program.app, user)
 
-    async def import_files(self, directory: Path, paths: Collection[str]) -> bool:
-        if self._task_dir.exists() or (files := await self.locate_own_files()) is None:
-            return False
-        await await_completion(asyncio.get_running_loop().run_in_executor(None, copy_to_task, directory, paths, files))
+    def get_file_owner(self) -> tuple[int, int] | None:
+        prepared = read_prepared_record(self._directory) or PreparedTaskRecord()
+        user = process_spec.get_effective_user(self._require_bundle().container, prepared.isolation)
+        return (os.geteuid(), os.getegid()) if user is None else (user.uid, user.gid)
+
+    async def list_own_files(self, is_data: Callable[[str], bool]) -> list[str]:
+        return await asyncio.to_thread(previous_release.list_written, self._directory, is_data)
+
+    async def export_own_files(self, is_data: Callable[[str], bool], directory: Path) -> None:
+        await run_to_end(previous_release.export_written, self._directory, is_data, directory)
+
+    async def import_own_files(self, directory: Path) -> bool:
+        await run_to_end(previous_release.import_written, self._directory, directory)
         return True
 
     async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
@@ -319,12 +340,6 @@ class ProcessController:
             for port in prepared.ports
             if port.published and not port.address and port.need.publish_mode is PublishMode.INGRESS
         )
-
-    def prepare_for_wake(self) -> None:
-        bundle, prepared = self._require_bundle(), read_prepared_record(self._directory)
-        if prepared is not None and prepared.program:
-            user = process_spec.get_effective_user(bundle.container, prepared.isolation)
-            self._state.standby.start_copy(bundle.task.service_id, self._directory, prepared.program, user)
 
     async def open_exec(self, command: api.Command) -> api.ExecSession:
         """Run a command in the task's cgroups, with the task's environment, directory, and user."""
@@ -345,7 +360,7 @@ class ProcessController:
     def get_work_directory(self) -> Path | None:
         bundle = self._bundle
         is_default = bundle is not None and bundle.spec.task.driver == "process" and not bundle.container.dir
-        return self._directory / "work" if is_default else None
+        return self._work_dir if is_default else None
 
     async def start_preflight_command(self, *arguments: str) -> api.ExecSession:
         """Run a prepared task's command with additional arguments as a preliminary check, without starting the task."""
@@ -380,7 +395,7 @@ class ProcessController:
         volumes = self._ensure_volume_directories(bundle, isolation)
         if isolation is not None and isolation.uid:
             check_volume_ownership(bundle, isolation.uid, volumes)
-        if volumes and user is not None and not access.is_sandboxed:
+        if (volumes or self._checkout) and user is not None and not access.is_sandboxed:
             grant_group_access_to_volumes(self._state.volumes_dir)
         if user is not None and is_confined(bundle.spec.task):
             write_system_files(self._directory, bundle, user)
@@ -412,7 +427,8 @@ class ProcessController:
     def _build_taskd_spec(self, prepared: PreparedTaskRecord) -> TaskSpec:
         bundle = self._require_bundle()
         context = process_spec.PreparedTaskResources(
-            work_dir=self._directory / "work",
+            task_dir=self._directory,
+            work_dir=self._work_dir,
             files=prepared.files,
             hidden=(self._state.state_dir, self._state.run_dir),
             state_dir=self._state.state_dir,
@@ -468,9 +484,8 @@ class ProcessController:
             raise api.Rejected(error.message) from error
         return tuple(chosen)
 
-    async def _download_app_files(self, bundle: api.TaskBundle) -> CachedAppDirectories:
+    async def _download_app_files(self, image: str) -> CachedAppDirectories:
         """Download the application's files to this node, and return the names of their directories in the cache."""
-        image = self._get_app_image_name(bundle)
         if not image or is_runtime_image(image):
             return CachedAppDirectories("")
         loop, programs = asyncio.get_running_loop(), self._state.storage.apps
@@ -505,14 +520,13 @@ class ProcessController:
         ports: tuple[ChosenPort, ...],
         program: CachedAppDirectories,
         runtimes: dict[str, str],
-        standby: StandbyCopy | None,
     ) -> None:
         """Create everything that ``start`` needs, and write prepared.json last. Runs in a thread."""
         isolation = self._choose_isolation(bundle)
         self._create_task_directory(bundle, isolation)
-        if program.app:
+        if program.app and self._checkout is None:
             user = process_spec.get_effective_user(bundle.container, isolation)
-            self._state.standby.provide_app_files(self._directory / "work", program.app, user, standby)
+            self._state.storage.apps.copy_app_to_task_directory(self._work_dir, program.app, user)
         if program.python:
             self._grant_access(self._state.storage.apps.cached_directory_path(program.python), bundle, isolation)
         files = self._write_secrets_and_configs(bundle, ports, isolation)

@@ -63,7 +63,7 @@ def owner_of_data(bundle: TaskBundle) -> int:
             continue  # Skip a source that doesn't exist yet. It will be created for this task.
         if is_dynamic_user(uid):
             return uid
-    return derive_user_id(data[0].source if data else bundle.id)
+    return bundle.app_uid or derive_user_id(data[0].source if data else bundle.id)
 
 
 def _is_persistent_mount(mount: Mount) -> bool:

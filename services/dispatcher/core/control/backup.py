@@ -313,7 +313,7 @@ class _PartRestore:
         for slot in list_volume_slots(service):
             for mounted in list_slot_volume_mounts(service.spec, service.id, slot):
                 key = mounted.key
-                if self._has_local_volumes:
+                if self._has_local_volumes or mounted.is_optional:
                     needs_pin = not is_volume_unpinned(self._state, service.spec, mounted)
                 else:  # A pin outlasts a change that spreads the replicas, so the spec doesn't rule one out.
                     needs_pin = (

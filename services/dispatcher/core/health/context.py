@@ -22,7 +22,7 @@ from swarmbus.dispatcher.core.planning.rejected_writes import RejectedWrite
 from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.routes import PortProblem
-from swarmbus.kit.messages.session import DiskUsage
+from swarmbus.kit.messages.session import DiskUsage, ReportVolumes
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.firewall.blocked_ports import NodeFirewalls
@@ -60,6 +60,8 @@ class IssueContext:
     """The services' recent HTTP responses. Only the leader has them."""
     task_reports: TaskReports | None = None
     """The results of status commands. Only the leader has them."""
+    volume_reports: Mapping[NodeId, ReportVolumes] = field(default_factory=dict)
+    """Each node's last report of its volumes. Only the leader has them."""
     autoscaler: AutoscaleLoop | None = None
     """The state of autoscaling. Only the leader has it."""
     canaries: CanaryLoop | None = None

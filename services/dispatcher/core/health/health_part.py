@@ -54,8 +54,6 @@ class HealthPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether ``why`` can explain a stack that has no services yet."""
     list_report_remedies: Callable[[StoreView, Service], Iterable[Remedy]] = lambda view, service: ()
     """Returns the remedies that a service's tasks are known to report, built from stored objects alone."""
-    suggest_database: Callable[[StoreView, Service], Remedy] = lambda view, service: NO_REMEDY
-    """Returns the advice that gives a service its database server back, if it writes to SQLite without one."""
     format_memory_command: Callable[[Service, str], Remedy] = lambda service, size: NO_REMEDY
     """Returns the command that sets the memory limit of a service that the feature manages."""
     suggest_image_upload: Callable[[StoreView, Service], Remedy] = lambda view, service: NO_REMEDY

@@ -9,6 +9,7 @@ from itertools import islice
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.health.app_files import find_app_file_issues
 from swarmbus.dispatcher.core.health.autoscaling import find_scaling_problems
 from swarmbus.dispatcher.core.health.certificates import find_certificate_issues
 from swarmbus.dispatcher.core.health.context import (
@@ -30,7 +31,6 @@ from swarmbus.dispatcher.core.health.suspects import find_crash_cause
 from swarmbus.dispatcher.core.health.task_reports import (
     find_memory_kill_issues,
     find_status_issues,
-    find_unsaved_database_issues,
 )
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
 from swarmbus.dispatcher.core.health.updates import (
@@ -112,7 +112,7 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
     yield from find_volume_issues(context, problems)
     yield from find_status_issues(context, service)
     yield from find_memory_kill_issues(context, service)
-    yield from find_unsaved_database_issues(context, service)
+    yield from find_app_file_issues(context, service)
     yield from _find_root_task_issue(context, service)
 
 

@@ -83,6 +83,7 @@ from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy, suggest
 from swarmbus.kit.model.status.status_reasons import get_status_reason
+from swarmbus.kit.model.storage.local_volumes import has_mounts
 from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, has_exited_as_planned
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
@@ -403,8 +404,8 @@ def _find_failure_streak_start(context: IssueContext, service: Service, task: Ta
 
 
 def list_volume_problems(context: IssueContext, service: Service) -> list[VolumeProblem]:
-    has_mounts = any(each.task.container.mounts for each in context.view.get_spec_versions(service.id).values())
-    return [each for each in context.volume_problems if each.service == service.name] if has_mounts else []
+    may_have_volumes = any(has_mounts(each.task) for each in context.view.get_spec_versions(service.id).values())
+    return [each for each in context.volume_problems if each.service == service.name] if may_have_volumes else []
 
 
 def find_unserved_issue(context: IssueContext, service: Service, problems: Sequence[VolumeProblem]) -> Issue | None:

@@ -1,4 +1,4 @@
-"""Turns the results of a service's status command, its unsaved databases, and its killed processes into issues.
+"""Turns the results of a service's status command and its killed processes into issues.
 
 Invariants:
 
@@ -10,10 +10,6 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
-from functools import partial
-
-import msgspec
 
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.dispatcher.core.health.health_part import HealthPart
@@ -21,14 +17,10 @@ from swarmbus.dispatcher.core.health.remedies import format_logs_command, sugges
 from swarmbus.dispatcher.core.metrics.task_reports import FAILING, STALE, ReceivedResult
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.issues import Issue
-from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
+from swarmbus.kit.model.status.remedy import Remedy, suggest
 from swarmbus.kit.model.syntax.time_format import format_age
-from swarmbus.kit.model.workloads import written_files as files
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, parse_record_revision
-from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.task_reports import WARNINGS_MAX
 
 
@@ -56,47 +48,6 @@ def find_status_issues(context: IssueContext, service: Service) -> Iterator[Issu
     problems = (_describe_missing_report(context, service, task, received) for task, received in results)
     if (problem := next(filter(None, problems), None)) is not None:
         yield problem
-
-
-def find_unsaved_database_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
-    """Yield the issues of the files that a service has, or had, outside its volumes."""
-    if context.task_reports is None:
-        return
-    results = list(context.task_reports.databases.list_results(service))
-    reported = context.task_reports.databases.list_files(service)
-    own = [files.mark_superseded(x, service) for _, x in reported if x.service_name == service.name]
-    if any(each.missing_paths for each in own) and _has_declined_volume(context, own[0].stack):
-        own = [each for each in own if any(path.has_database for path in each.paths)]
-    written = [*each.missing_paths for each in own if not each.retained_at]
-    issue = partial(build_service_issue, "service", service, WARN)
-    if paths := sorted({*found for _, found in results})[:WARNINGS_MAX]:
-        text = f"service {service.name} wrote the SQLite database {', '.join(paths)} outside a volume"
-        text += ", so a task on another node would start without it"
-        databases = [path for each in own for path in each.paths if path.has_database]
-        remedy = files.suggest_volume(
-            service.spec, (*written, *(databases or (files.WrittenPath(path=x) for x in paths)))
-        )
-        for advice in filter(None, (part.suggest_database(context.view, service) for part in load_parts(HealthPart))):
-            remedy = suggest(advice, "; to use SQLite instead, ", remedy)
-        yield issue(text, "unsaved-database", remedy=remedy)
-    if others := [each for each in written if each.path not in paths]:
-        text = f"service {service.name} wrote {files.format_paths(others)} outside a volume, so a new task lacks that"
-        yield issue(text, "unsaved-files", remedy=files.suggest_volume(service.spec, written))
-    retained = [each for each in own if each.expires_at and each.missing_paths]
-    if retained and not is_unscheduled_job(service.spec):
-        remedy = suggest("to bring them back on a volume, run ", files.suggest_restore(retained))
-        yield issue(files.describe_retained(retained), "retained-files", remedy=remedy)
-    if losses := files.describe_losses(each for each in own if each.retained_at):
-        yield issue(losses[0], "lost-files", remedy=suggest("see ", swarmctl("app files ls -a", own[0].stack)))
-
-
-def _has_declined_volume(context: IssueContext, app: str) -> bool:
-    """Return whether ``PERSISTENT_PATHS`` is empty. Only the variables record has it, and no task does."""
-    own = (x.spec for x in context.view.configs.values() if x.spec.annotations.labels.get(STACK_LABEL) == app)
-    records = {revision: each.data for each in own if (revision := parse_record_revision(each.annotations))}
-    with suppress(msgspec.MsgspecError, ValueError):
-        return msgspec.json.decode(records[max(records)], type=VariableChanges).values.get(PERSISTENT_PATHS) == ""
-    return False
 
 
 def find_memory_kill_issues(context: IssueContext, service: Service) -> Iterator[Issue]:

@@ -49,6 +49,7 @@ from swarmbus.kit.model.status.remedy import (
     swarmctl,
 )
 from swarmbus.kit.model.status.status_reasons import get_update_reason
+from swarmbus.kit.model.storage.local_volumes import has_mounts
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images, may_run_several_images
 
@@ -144,9 +145,7 @@ def _describe_node_wait(view: PlannerView, service: Service, found: Issue, place
 
 def _find_volume_wait(view: PlannerView, service: Service, placements: PlacementAnalyzer) -> VolumeWaitReason | None:
     """Return the reason that an outdated task can't be replaced on the node that has its volumes."""
-    tasks = (
-        filter(is_task_active, view.tasks_of_service(service.id).values()) if service.spec.task.container.mounts else ()
-    )
+    tasks = filter(is_task_active, view.tasks_of_service(service.id).values()) if has_mounts(service.spec.task) else ()
     outdated = islice((task for task in tasks if task.spec_version != service.spec_version), INSPECTED_TASKS_MAX)
     return next(filter(None, (diagnose_volume_node(view, service, task, placements) for task in outdated)), None)
 

@@ -47,7 +47,7 @@ from swarmbus.kit.model.specs import (
     UpdateConfig,
     is_global,
 )
-from swarmbus.kit.model.states import Availability, MountType, NodeState, TaskState, UpdateOrder
+from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
     SLOT_SUFFIX,
     UNKNOWN_NODE,
@@ -55,9 +55,11 @@ from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
     build_local_volume_id,
     can_mount_volume,
+    find_local_volume_mounts,
     get_requested_pinning,
     get_volume_engine,
     get_volume_key,
+    has_mounts,
     list_source_names,
 )
 from swarmbus.kit.model.syntax.wildcards import extract_slot_number
@@ -95,9 +97,7 @@ def get_volume_pin_setting(spec: ServiceSpec, mounted: DataMount) -> bool | None
     The setting comes from the service's current spec, because changing it doesn't replace existing tasks.
     """
     source = mounted.mount.source
-    current_mounts = (
-        each for each in spec.task.container.mounts if each.type is MountType.VOLUME and each.source == source
-    )
+    current_mounts = (each for each in find_local_volume_mounts(spec.task) if each.source == source)
     return get_requested_pinning(next(current_mounts, mounted.mount))
 
 
@@ -108,6 +108,8 @@ def is_volume_unpinned(view: StoreView, spec: ServiceSpec, mounted: DataMount) -
     preference = get_volume_pin_setting(spec, mounted)
     if preference is not None:
         return not preference
+    if mounted.is_optional:
+        return not any(build_local_volume_id(each, mounted.key) in view.local_volumes for each in view.nodes)
     return not mounted.is_slots_own and spreads_replicas(spec)
 
 
@@ -183,7 +185,7 @@ def find_slot_pinned_volumes(
     if copied is not None:
         volume = None if copied.is_new else view.find_pinned_volume(get_volume_key(copied))
         return [] if volume is None else [volume]
-    if not template.task.container.mounts or is_global(service.spec):
+    if not has_mounts(template.task) or is_global(service.spec):
         return []
     found = []
     for mounted in list_slot_volume_mounts(template, service.id, slot):
@@ -252,7 +254,7 @@ def iter_pinned_volume_slots(
     if not pinned:
         return
     for service in view.services.values():
-        if is_global(service.spec) or not service.spec.task.container.mounts:
+        if is_global(service.spec) or not has_mounts(service.spec.task):
             continue
         for mounted in list_slot_volume_mounts(service.spec, service.id, _ANY_SLOT):
             if not mounted.is_slots_own:
@@ -309,7 +311,7 @@ def find_tasks_using_volume(view: StoreView, node_id: NodeId, key: VolumeKey) ->
     node = view.nodes.get(node_id)
     for task in view.tasks_of_node(node_id).values():
         template = get_task_spec(view, task)
-        if node is None or task.status.state.terminal or template is None or not template.task.container.mounts:
+        if node is None or task.status.state.terminal or template is None or not has_mounts(template.task):
             continue
         if any(mounted.key == key for mounted in iter_local_volume_mounts(task, template, node)):
             yield task, view.services.get(task.service_id)
@@ -337,7 +339,7 @@ def is_data_needed(view: StoreView, volume: LocalVolume, now: float) -> bool:
 
 def may_use_local_volume(template: TaskSpec) -> bool:
     """Return whether a local volume may determine a task's node."""
-    return bool(template.container.mounts) or template.copies is not None
+    return has_mounts(template) or template.copies is not None
 
 
 def volume_pins_slot(
@@ -365,7 +367,7 @@ def slots_with_data(view: StoreView, service: Service) -> Collection[SlotKey] | 
 
     The result is empty if there are none but each slot has its own volume, and None if no slot has its own data.
     """
-    mounts = list(list_slot_volume_mounts(service.spec, service.id, 1)) if service.spec.task.container.mounts else []
+    mounts = list(list_slot_volume_mounts(service.spec, service.id, 1)) if has_mounts(service.spec.task) else []
     pinned = (None if each.is_slots_own else view.find_pinned_volume(each.key) for each in mounts)
     slots = {volume.slot for volume in pinned if volume is not None and volume.slot}
     has_own = any(each.is_slots_own and not is_volume_unpinned(view, service.spec, each) for each in mounts)

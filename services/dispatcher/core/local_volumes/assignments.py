@@ -5,6 +5,7 @@ from __future__ import annotations
 from swarmbus.dispatcher.core.local_volumes import affinity
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
+from swarmbus.kit.model.storage.local_volumes import has_mounts
 from swarmbus.kit.state.view import StoreView, get_task_node
 
 
@@ -12,7 +13,7 @@ def list_pinned_volumes(
     view: StoreView, service: Service, task: Task, spec: SpecVersion, required: tuple[str, ...]
 ) -> tuple[str, ...]:
     """Return the volumes that are pinned for a task's slot or to its node, or are about to be."""
-    if not spec.task.container.mounts:
+    if not has_mounts(spec.task):
         return ()
     pinned = {each.name for each in affinity.find_slot_pinned_volumes(view, service, task.slot, spec)}
     pinned.update(required)
@@ -30,7 +31,7 @@ def list_required_volumes(view: StoreView, task: Task, spec: SpecVersion) -> tup
     This includes tasks that don't follow the pin, such as those of a global service.
     """
     node = get_task_node(view, task)
-    if node is None or not spec.task.container.mounts or not affinity.is_pinning_enabled(view):
+    if node is None or not has_mounts(spec.task) or not affinity.is_pinning_enabled(view):
         return ()
     volumes = (view.find_pinned_volume(each.key) for each in affinity.iter_local_volume_mounts(task, spec, node))
     return tuple(each.name for each in volumes if each and each.node_id == node.id and each.held.made_at)

@@ -17,7 +17,7 @@ from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.scaling_specs import ScaleStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, has_mounts
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from swarmbus.kit.state.view import StoreView, get_task_spec
 
@@ -53,7 +53,7 @@ def scale_for_hooks(view: StoreView, service: Service, now: float) -> Service | 
 
 def count_replicas_for_hooks(view: StoreView, service: Service) -> int:
     """Return the number of replicas that the hooks of unfinished copies need, or 0 if the minimum is enough."""
-    if not service.spec.task.container.mounts:
+    if not has_mounts(service.spec.task):
         return 0
     keys = {
         key
@@ -76,7 +76,7 @@ def _find_hook_volume(view: StoreView, task: Task) -> VolumeKey | None:
 def _iter_volumes_above_minimum(view: StoreView, service: Service) -> Iterator[tuple[int, VolumeKey]]:
     """Yield the pinned volumes that autoscaling can leave without a task, each with the replicas that give it one."""
     autoscale = get_active_autoscale(service.spec)
-    if autoscale is None or not service.spec.task.container.mounts:
+    if autoscale is None or not has_mounts(service.spec.task):
         return
     with_data, first = slots_with_data(view, service), find_first_slot(view, service)
     others = () if with_data is None else (slot for slot in range(1, autoscale.max_replicas + 1) if slot != first)

@@ -37,6 +37,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     get_owning_slot,
     get_volume_pin_setting,
     is_data_needed,
+    is_pinning_enabled,
     is_pinning_setting_changed,
     is_volume_unpinned,
     list_volumes_to_pin,
@@ -44,6 +45,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     may_use_local_volume,
     spreads_replicas,
 )
+from swarmbus.dispatcher.core.local_volumes.app_directories import replace_misplaced_tasks
 from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import find_service_to_await
 from swarmbus.dispatcher.core.local_volumes.duplicates import list_used_nodes
 from swarmbus.dispatcher.core.local_volumes.outdated_pins import is_pin_outdated
@@ -68,6 +70,7 @@ from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_l
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import ServiceSpec, is_global
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.storage.local_volumes import (
     NAME_MAX,
     UNKNOWN_NODE,
@@ -78,6 +81,8 @@ from swarmbus.kit.model.storage.local_volumes import (
     find_local_volume_mounts,
     get_requested_pinning,
     get_volume_key,
+    has_mounts,
+    is_app_directory,
 )
 from swarmbus.kit.model.workloads.system_tasks import find_unapplied_restore
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -165,6 +170,8 @@ class VolumePinningLoop:
             unrequested=report.unrequested[:VOLUMES_MAX],
             superseded=report.superseded[:VOLUMES_MAX],
             former_ids=report.former_ids[:VOLUMES_MAX],
+            app_directories=report.app_directories[:VOLUMES_MAX],
+            retained_files=report.retained_files[:VOLUMES_MAX],
         )
         self._reported.add(node_id)
         return (node_id, *self._stop_waiting_for_report(node_id))
@@ -404,6 +411,9 @@ class VolumePinningLoop:
                 steps.append(_build_volume_write_step(key, writes[:WRITES_MAX]))
             if len(writes) > WRITES_MAX:
                 wakes[key] = now
+            directories = self.reports[node_id].app_directories if node_id in self.reports else ()
+            for puts in replace_misplaced_tasks(view, node_id, directories, self._new_id, now):
+                steps.append(AtomicWriteStep(key=key, puts=puts))
         return ReconcilePlan(steps=steps, wakes=wakes)
 
     def _expire_canceled_restore(self, key: VolumeKey, now: float) -> dict[Key, float]:
@@ -510,15 +520,23 @@ class VolumePinningLoop:
             if (mounted := self._find_task_mount(view, task, key)) is not None
             and not is_volume_unpinned(view, service.spec, mounted)
         ]
-        if not bound or self._unreported or self._is_being_restored(view, key) or list_awaited_hosts(view, key):
+        copies = {each for each in self._nodes.get(key, ()) if not find_stale_volume_copy(view, key, (each,))}
+        # Only a node with data has an application's directory, whose writer may have exited by now.
+        is_written = len(copies) == 1 and is_app_directory(key) and _has_directory_user(view, key)
+        if (
+            not (bound or is_written)
+            or self._unreported
+            or self._is_being_restored(view, key)
+            or list_awaited_hosts(view, key)
+        ):
             return None
         # Ignore tasks on lost nodes, because a user may have abandoned the copy of the volume on such a node.
         active_users = (task for task in users if may_still_be_running(view, task))
         nodes = {task.node_id: None for task in active_users if task.node_id is not None}
+        nodes = {each: None for each in nodes if each in copies or not is_written}
         if not nodes and find_stale_volume_copy(view, key, self._nodes.get(key, ())):
             return None
         is_explicitly_pinned = any(get_volume_pin_setting(service.spec, mounted) for _, service, mounted in bound)
-        copies = {each for each in self._nodes.get(key, ()) if not find_stale_volume_copy(view, key, (each,))}
         if is_explicitly_pinned and len(nodes) == 1 and copies - nodes.keys():
             # An explicit pin selects the copy in use, but a task that is restarting still uses its own.
             copies &= {each for each in list_used_nodes(view, key) if not is_node_lost(view, each)}
@@ -526,8 +544,8 @@ class VolumePinningLoop:
         if len(nodes) != 1:
             return None
         node_id = next(iter(nodes))
-        task, service, mounted = next((each for each in bound if each[0].node_id == node_id), bound[0])
-        slot = 0 if is_explicitly_pinned else get_owning_slot(service.spec, mounted, task.slot)
+        owners = sorted(bound, key=lambda each: each[0].node_id != node_id) if not is_explicitly_pinned else ()
+        slot = next((get_owning_slot(service.spec, mounted, task.slot) for task, service, mounted in owners), 0)
         return replace(get_or_build_copy(view, node_id, key), kept=True, slot=slot, moved_to=None)
 
     def _find_task_mount(self, view: PlannerView, task: Task, key: VolumeKey) -> DataMount | None:
@@ -550,6 +568,11 @@ class VolumePinningLoop:
         return bool(users) and all(task.status.state is TaskState.REJECTED for task in users)
 
 
+def _has_directory_user(view: StoreView, key: VolumeKey) -> bool:
+    specs = (each.spec for each in view.services.values() if get_app_directory(each.spec.task) == key.name)
+    return is_pinning_enabled(view) and not all(map(is_global, specs))
+
+
 def _filter_valid_volumes(reported: Sequence[HeldVolume]) -> tuple[HeldVolume, ...]:
     """Return the reported volumes that are within the limits on count and name length.
 
@@ -566,7 +589,7 @@ def _pin_settings_by_source(spec: SpecVersion) -> dict[str, bool | None]:
 
 
 def _mounted_volume_keys(view: PlannerView, service: ServiceId, template: ServiceSpec | SpecVersion) -> Iterable[Key]:
-    slots = view.get_tasks_by_slot(service) if template.task.container.mounts else ()
+    slots = view.get_tasks_by_slot(service) if has_mounts(template.task) else ()
     return {
         _to_work_queue_key(mounted.key): None
         for slot in slots

@@ -65,7 +65,14 @@ from swarmbus.kit.model.status.remedy import (
     suggest,
     swarmctl,
 )
-from swarmbus.kit.model.storage.local_volumes import UNKNOWN_NODE, VolumeKey, get_volume_key
+from swarmbus.kit.model.storage.app_directories import DISPOSABLE_PATHS
+from swarmbus.kit.model.storage.local_volumes import (
+    UNKNOWN_NODE,
+    VolumeKey,
+    get_volume_key,
+    has_mounts,
+    is_app_directory,
+)
 from swarmbus.kit.model.workloads.constraints import parse_constraints
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.state.view import StoreView, get_node_name, get_task_node, get_task_spec
@@ -147,7 +154,7 @@ def _blocked_task_problems(view: StoreView) -> Iterator[VolumeProblem]:
 def iter_blocked_wakes(view: StoreView) -> Iterator[tuple[Service, LocalVolume, VolumeWaitReason]]:
     """Yield each sleeping service that couldn't use its pinned volumes."""
     for service in view.services.values():
-        if service.spec.task.container.mounts and is_asleep(service):
+        if has_mounts(service.spec.task) and is_asleep(service):
             volumes = find_slot_pinned_volumes(view, service, find_first_slot(view, service), service.spec)
             if volumes and volumes[0].move is None and describe_volume_wait_reason(view, volumes):
                 reason = VolumeWaitReason(
@@ -192,7 +199,7 @@ def _unreachable_volume_problems(view: StoreView, volumes: Iterable[LocalVolume]
 def _ambiguous_volume_problems(view: StoreView) -> Iterator[VolumeProblem]:
     reported = set()
     for service in view.services.values():
-        if is_global(service.spec) or not service.spec.task.container.mounts:
+        if is_global(service.spec) or not has_mounts(service.spec.task):
             continue
         for mounted in list_slot_volume_mounts(service.spec, service.id, 1):
             if (
@@ -224,7 +231,7 @@ def _ambiguous_volume_problems(view: StoreView) -> Iterator[VolumeProblem]:
 def _tasks_with_mounts(view: StoreView) -> Iterator[tuple[Service, Task]]:
     """Yield the tasks that should be running and may have volumes."""
     for service in view.services.values():
-        if any(spec.task.container.mounts for spec in view.get_spec_versions(service.id).values()):
+        if any(has_mounts(spec.task) for spec in view.get_spec_versions(service.id).values()):
             for task in view.tasks_of_service(service.id).values():
                 if is_task_live(task):
                     yield service, task
@@ -336,11 +343,14 @@ def _build_separate_copy_problem(view: StoreView, service: Service, node: str, p
     else:
         pin, restart = format_volume_pin_command(view, [pinned]), swarmctl("service update --force", service.name)
         fix = suggest("to use only the pinned copy, run ", pin, " and ", restart)
+    opt_out = (
+        f"add the files to {DISPOSABLE_PATHS}" if is_app_directory(pinned.held) else "set volume-pin=no on its mount"
+    )
     return VolumeProblem(
         volume=pinned.name,
         node=node,
         what=f"{service.name} writes to a separate copy of {pinned.name} on {node}, while the pinned copy is on {pinned_node}",
-        **suggest(fix, ", or set volume-pin=no on its mount if each node needs its own copy").fields,
+        **suggest(fix, f", or {opt_out} if each node needs its own copy").fields,
         service=service.name,
     )
 
@@ -354,7 +364,7 @@ def _late_copy_problems(view: StoreView) -> Iterator[VolumeProblem]:
         if (
             pinned is not None
             and not (pinned.is_chosen or pinned.missing or is_on_former_node(view, pinned))
-            and is_late_copy(view, copy, pinned)
+            and (is_app_directory(key) or is_late_copy(view, copy, pinned))
             and not is_on_former_node(view, copy)
             and not any(find_tasks_using_volume(view, copy.node_id, key))
         ):
@@ -541,7 +551,7 @@ def _find_move_target(view: StoreView, service_name: str) -> str:
 
 def diagnose_service_volumes(view: PlannerView, service: Service) -> Iterator[Issue]:
     """Yield the volume problems of a service whose tasks are in their desired state."""
-    if not service.spec.task.container.mounts:
+    if not has_mounts(service.spec.task):
         return
     yield from (
         build_blocked_wake_finding(each, wait) for each, _, wait in iter_blocked_wakes(view) if each.id == service.id

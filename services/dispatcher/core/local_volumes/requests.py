@@ -54,6 +54,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     can_mount_volume,
     get_volume_key,
     get_volume_reference_names,
+    has_mounts,
 )
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.model.task_declarations import RestoreTask, VolumeTask
@@ -353,7 +354,7 @@ def removal_pending_message(view: StoreView, volume: LocalVolume) -> str:
 def _iter_volume_mounts(view: StoreView) -> Iterator[_TaskVolumeMount]:
     """Yield each local volume that a task has mounted or is about to mount."""
     for service in view.services.values():
-        if not any(spec.task.container.mounts for spec in view.get_spec_versions(service.id).values()):
+        if not any(has_mounts(spec.task) for spec in view.get_spec_versions(service.id).values()):
             continue
         for task in view.tasks_of_service(service.id).values():
             node = get_task_node(view, task)

@@ -35,7 +35,7 @@ from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.specs import ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import UpdateOrder
-from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, find_local_volume_mounts
+from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, find_local_volume_mounts, is_app_directory
 from swarmbus.kit.model.workloads.writers import identify_data, locate_database, map_written_data
 from swarmbus.kit.state.view import StoreView, get_node_name
 
@@ -103,7 +103,7 @@ def _collect_spec_warnings(view: StoreView, spec: ServiceSpec, service: Service 
     name, service_id = spec.annotations.name, "" if service is None else service.id
     auto_pinned = []
     for mounted in list_slot_volume_mounts(spec, service_id, 1):
-        if is_volume_unpinned(view, spec, mounted):
+        if is_volume_unpinned(view, spec, mounted) or is_app_directory(mounted.key):
             continue
         has_one_writer = mounted.is_slots_own or max_concurrent_tasks(spec) == 1
         if spec.update.order is UpdateOrder.START_FIRST and has_one_writer and not is_job(spec):

@@ -22,7 +22,6 @@ from swarmbus.dispatcher.core.metrics.task_reports import TaskReports
 from swarmbus.dispatcher.core.metrics.traffic import TrafficHistory
 from swarmbus.dispatcher.core.orchestrator.replicated import Replicated
 from swarmbus.dispatcher.core.planning.loop_runner import ControlLoopRunner
-from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.host_usage import TaskUsage
 from swarmbus.kit.messages.routes import (
@@ -65,7 +64,6 @@ class ReportIntake:
         self.recorder = HistoryRecorder(state, history, self.get_node_services)
         self.traffic = TrafficHistory()
         self.task_reports = TaskReports(state)
-        planning.loop(Scheduler).state.locate_databases = self.task_reports.databases.locate_databases
         self.task_usage: dict[NodeId, TaskUsage] = {}
         self._node_services: dict[NodeId, frozenset[ServiceId]] = {}
         """A cache of the services that have an unfinished task on each node."""
@@ -107,8 +105,6 @@ class ReportIntake:
         self.task_reports.record_results(node, heartbeat.status_results or (), now)
         if heartbeat.memory_kills is not None:
             self.task_reports.record_memory_kills(node, heartbeat.memory_kills, now)
-        if heartbeat.unsaved_databases is not None:
-            self.task_reports.databases.record(node, heartbeat.unsaved_databases, heartbeat.written_files)
         if heartbeat.usage is not None and (rows := self._decode_usage(node, heartbeat.usage)) is not None:
             self.task_usage[node] = TaskUsage(
                 cpu_cores=sum(row.cpu_cores for row in rows),

@@ -10,13 +10,11 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_service
-from swarmbus.dispatcher.core.metrics.unsaved_databases import UnsavedDatabaseReports
 from swarmbus.kit.messages.task_reports import (
     HEARTBEAT_RESULTS_MAX,
     OUT_OF_MEMORY_S,
@@ -32,7 +30,6 @@ from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.task_reports import (
     InvalidStatusReport,
-    StatusReport,
     get_status_command,
     sanitize_status_report,
     sanitize_status_text,
@@ -64,7 +61,6 @@ class TaskReports:
     def __init__(self, state: StoreState) -> None:
         self._state = state
         self._results: dict[ServiceId, dict[TaskId, ReceivedResult]] = {}
-        self.databases = UnsavedDatabaseReports(state)
         self._memory_kills: dict[NodeId, dict[TaskId, ReceivedKills]] = {}
 
     def record_memory_kills(self, node: NodeId, results: Sequence[MemoryKills], now: float) -> None:
@@ -99,7 +95,6 @@ class TaskReports:
                     del self._results[obj.service_id]
         elif event.new is None:
             self._memory_kills.pop(NodeId(obj.id), None)
-            self.databases.record(NodeId(obj.id), ())
 
     def list_results(self, service_id: ServiceId) -> list[tuple[Task, ReceivedResult]]:
         """Return the results of a service's tasks, by slot."""
@@ -115,22 +110,12 @@ class TaskReports:
         state = self._state
         if request.services:
             services = {service.id: service for service in (find_service(state, ref) for ref in request.services)}
-        elif request.wants_databases:
-            services = dict(state.services)
         else:
             services = {each: state.services[each] for each in sorted(self._results) if each in state.services}
         yield TaskReportsReply()
         for service in services.values():
-            for report in self._list_databases(service) if request.wants_databases else self.list_reports(service, now):
+            for report in self.list_reports(service, now):
                 yield TaskReportsReply(reports=(report,))
-
-    def _list_databases(self, service: Service) -> list[TaskReport]:
-        report = partial(TaskReport, service_id=service.id, service_name=service.name, report=StatusReport())
-        databases, files = self.databases.list_results(service), self.databases.list_files(service)
-        return [
-            *(report(task_id=x.id, node_id=x.node_id or NodeId(""), unsaved_databases=paths) for x, paths in databases),
-            *(report(task_id=TaskId(each.id), node_id=node, written_files=each) for node, each in files),
-        ]
 
     def list_reports(self, service: Service, now: float) -> Iterator[TaskReport]:
         for task, received in self.list_results(service.id):

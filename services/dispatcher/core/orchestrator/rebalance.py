@@ -205,7 +205,6 @@ def _find_task_to_move(
         and task.status.state is TaskState.RUNNING
         and not is_rebalancing(view, task.service_id, task.slot)
         and not _holds_lease(view, task)
-        and task.slot not in scheduler.locate_databases(task.service_id)
         and not is_tied_to_volume(view, service := view.services[task.service_id], task.slot, service.spec)
         and all(each.mount.read_only for each in list_task_directories(view, task))
     ]

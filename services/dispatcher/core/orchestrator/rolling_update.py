@@ -83,6 +83,7 @@ from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, FailureAction, MountT
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.status.status_text import strip_numbers_from_message, with_update_reason
+from swarmbus.kit.model.storage.local_volumes import has_mounts
 from swarmbus.kit.model.storage.volumes import AccessSharing
 from swarmbus.kit.model.workloads.canary import is_update_held
 from swarmbus.kit.model.workloads.completion import Completion, get_completion
@@ -355,7 +356,7 @@ def _may_have_been_skipped(view: PlannerView, task: Task) -> bool:
         and is_task_active(task)
         and (
             is_global(service.spec)
-            or service.spec.task.container.mounts != ()
+            or has_mounts(service.spec.task)
             or sum(map(is_task_active, view.get_slot_tasks(service.id, task.slot))) > 1
         )
     )

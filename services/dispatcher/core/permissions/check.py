@@ -70,7 +70,12 @@ from swarmbus.kit.model.security.system_secrets import find_label_purpose
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, build_local_volume_id, get_volume_engine, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import (
+    VolumeKey,
+    build_local_volume_id,
+    get_source_engine,
+    get_volume_key,
+)
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
 from swarmbus.kit.model.workloads.app_variables import UNCHANGED_RECORD_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.build_tasks import is_build_task, is_untrusted_build
@@ -427,7 +432,7 @@ class PermissionCheck:
         nodes = (each for each in self._state.nodes.values() if names and not reports_host_volumes(each))
         for node in (each for each in nodes if each.backed_up_at is None):
             for name in sorted(names):
-                key = VolumeKey(engine=get_volume_engine(claims.spec.task.driver), name=name)
+                key = VolumeKey(engine=get_source_engine(claims.spec.task, name), name=name)
                 if build_local_volume_id(node.id, key) in self._state.local_volumes:
                     yield f"volume {name} is on node {node.name}, which must be upgraded or have fewer host volumes"
 

@@ -19,7 +19,7 @@ from swarmbus.kit.messages.deployments import ExposedVolume
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.users import is_user_resource
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, list_volume_sources
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, has_mounts, list_volume_sources
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -86,7 +86,7 @@ class ExposedVolumeLoop:
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         if isinstance(event.object, Service):
-            is_relevant = bool(event.object.spec.task.container.mounts)
+            is_relevant = has_mounts(event.object.spec.task)
         elif isinstance(event.object, LocalVolume):
             is_relevant = event.old is None or event.new is None
         else:

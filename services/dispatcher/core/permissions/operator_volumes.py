@@ -30,7 +30,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Extension, Resource, Service, SpecVersion
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
-from swarmbus.kit.model.storage.local_volumes import list_volume_sources
+from swarmbus.kit.model.storage.local_volumes import has_mounts, list_volume_sources
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -68,7 +68,7 @@ def build_restored_record(view: StoreView, service: Service) -> tuple[Extension 
 
 def list_isolated_volumes(view: StoreView, spec: SpecVersion) -> tuple[str, ...]:
     """Return a task's volumes that must not be host volumes. A one-off task also has those of its application."""
-    if not spec.task.container.mounts or task_host_access(spec.task):
+    if not has_mounts(spec.task) or task_host_access(spec.task):
         return ()
     ids, names = _list_record_keys(view, spec), list_volume_sources(spec.task)
     return tuple(name for name in names if any(_is_isolated(view, service_id, name) for service_id in ids))

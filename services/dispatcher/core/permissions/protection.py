@@ -28,7 +28,11 @@ from swarmbus.kit.model.security.users import UserRole, decode_user
 from swarmbus.kit.model.specs import Mount, PortConfig, ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import MountType, Protocol, TaskState
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_engine, list_volume_sources
+from swarmbus.kit.model.storage.local_volumes import (
+    VolumeKey,
+    get_source_engine,
+    list_volume_sources,
+)
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.kit.state.view import StoreView
@@ -105,7 +109,7 @@ class Protection:
     def list_host_access(self, claims: Claims) -> tuple[str, ...]:
         """Return the settings that give a spec host access, and the host volumes that it mounts by name."""
         task = claims.spec.task
-        keys = (VolumeKey(engine=get_volume_engine(task.driver), name=name) for name in list_volume_sources(task))
+        keys = (VolumeKey(engine=get_source_engine(task, name), name=name) for name in list_volume_sources(task))
         return (*claims.host_access, *(f"host volume {key.name}" for key in keys if key in self.host_volumes))
 
     @cached_property

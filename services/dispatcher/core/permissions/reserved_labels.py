@@ -28,6 +28,7 @@ from swarmbus.kit.model.networking.route_costs import DISCOVERY_LABEL
 from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL
 from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.port_protections import DROP_LABEL
+from swarmbus.kit.model.previous_release.linked_paths import MOVE_LABEL
 from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.scaling_specs import METRIC_LABEL
@@ -36,6 +37,7 @@ from swarmbus.kit.model.security.secret_fingerprints import FINGERPRINT, REJECTE
 from swarmbus.kit.model.security.stored_logins import LOGIN_STACK_LABEL, REGISTRY_LABEL, SYSTEM_SECRET_LABEL
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, SHARED_LABEL, STACK_LABEL
+from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL
 from swarmbus.kit.model.storage.local_volumes import BACKGROUND_COPY_LABEL, PIN_LABEL
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.kit.model.typed_data.keys import RESERVED_LABEL_PREFIX
@@ -55,7 +57,6 @@ from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
-from swarmbus.kit.model.workloads.written_files import MOVE_LABEL
 
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}:[0-9a-f]{32}")
 
@@ -132,7 +133,9 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     # A lease is shared only by the tasks of one service.
     LEASE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     LEASE_SCOPE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
-    MOVE_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
+    MOVE_LABEL: REMOVABLE,
+    # The directory counts as one of the spec's volumes, so it gets their checks.
+    DIRECTORY_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     # An operator's native process is confined, so its read-only mounts are always enforced.
     ADVISORY_READ_ONLY_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
     RELOADED_SECRET_LABEL: ON_SERVICES,

@@ -16,7 +16,7 @@ from swarmbus.kit.model.extensions import VOLUME_OWNERS_KIND
 from swarmbus.kit.model.objects import get_stack_name
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, list_volume_sources
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, has_mounts, list_volume_sources
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.view import StoreView
 
@@ -33,7 +33,7 @@ def _find_owners(view: StoreView, names: Collection[str]) -> dict[str, tuple[str
     mounting: dict[str, set[str]] = {name: set() for name in names if name.count("_") > 1}
     if not mounting:
         return {}
-    services = [x for x in view.services.values() if x.spec.task.container.mounts and not classify_system_task(x.spec)]
+    services = [x for x in view.services.values() if has_mounts(x.spec.task) and not classify_system_task(x.spec)]
     for service in services:
         for name in mounting.keys() & list_volume_sources(service.spec.task):
             mounting[name].add(get_stack_name(service))

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.allocator.app_ports import LOOPBACK
 from swarmbus.dispatcher.core.base.pacing import ACKS_PER_S, LARGE_CLUSTER_NODES
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
+from swarmbus.dispatcher.core.local_volumes.app_directories import HOLD_S, holds_clients
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import RESERVATIONS, read_reserved_ports
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, run_to_completion
 from swarmbus.dispatcher.core.routing.acme_routes import build_port_80_routes
@@ -169,7 +170,7 @@ class RouteTableBuilder:
             return
         routes = self._list_routes(service_id)
         is_single = any(route.has_single_backend for route in routes)
-        if is_single or _is_running(old) or _is_running(new):
+        if is_single or _is_running(old) or _is_running(new) or any(route.hold_s for route in routes):
             self._stale[service_id] = None
             self.is_urgent |= is_single or any(route.hold_s and not route.backends for route in routes)
 
@@ -348,7 +349,9 @@ class RouteTableBuilder:
             return
         ports = [with_task_socket(service, port) for port in ports]
         tasks = [task for task in view.tasks_of_service(service.id).values() if task.status.state is TaskState.RUNNING]
-        tasks = sorted(HeldTasks(view, service).select_routable(tasks), key=lambda task: (task.slot, task.id))
+        is_holding = holds_clients(view, service)
+        tasks = HeldTasks(view, service).select_routable(tasks, may_be_empty=is_holding)
+        tasks.sort(key=lambda task: (task.slot, task.id))
         canary_tasks = find_canary_tasks(view, service, tasks)
         autoscale, canary = get_active_autoscale(service.spec), get_canary_status(service)
         is_listed = is_listed_for_discovery(service.spec)
@@ -380,6 +383,7 @@ class RouteTableBuilder:
                 backends = [
                     replace(each, draining=False) for each in build_backends(port, reported, CanaryTasks(), versions)
                 ]
+            wake_s = get_wake_timeout_s(port.ingress) if autoscale and not autoscale.min_replicas else 0.0
             route = Route(
                 service_id=service.id,
                 service_name=service.spec.annotations.name,
@@ -395,7 +399,7 @@ class RouteTableBuilder:
                 # The key of a system service's port decrypts the tokens of admins.
                 certificate_nodes=find_nodes(_MANAGERS) if port.ingress.task_socket else None,
                 is_watched=autoscale is not None or canary is not None,
-                hold_s=get_wake_timeout_s(port.ingress) if autoscale and not autoscale.min_replicas else 0.0,
+                hold_s=max(wake_s, HOLD_S * is_holding),
                 is_asleep=is_asleep(service),
                 is_logged=service.id in self._logged,
                 is_listed=is_listed,

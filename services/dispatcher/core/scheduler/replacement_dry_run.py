@@ -139,7 +139,7 @@ class TaskReplacementDryRun:
             row = scheduler.fleet.row_of.get(task.node_id)
             pairs = ((task.id, task.node_id),) if row is not None and within >> row & 1 else ()
             placed = [placement for _, placement in reservations.reserve_preassigned_nodes(group, pairs)]
-        elif list_task_directories(self._view, task) or scheduler.locate_databases(task.service_id):
+        elif list_task_directories(self._view, task):
             placed = list(place_near_directories(scheduler, self._view, (task,), self._now, within))
         else:
             placed = list(reservations.place_tasks(group, (task.id,), self._now, within))

@@ -85,9 +85,7 @@ class Scheduler:
         for batch in iter_batches(view.nodes.values() if only is None else (only,)):
             yield
             present += [node for node in batch if not node.status.archived]
-        state = SchedulerState((yield from build(self._seed, present)))
-        state.locate_databases = self.state.locate_databases
-        self.state = state
+        self.state = SchedulerState((yield from build(self._seed, present)))
         self._apply_settings(view.cluster)
         for volume in view.volumes.values():
             yield

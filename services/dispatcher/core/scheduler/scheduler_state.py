@@ -18,7 +18,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import (
 from swarmbus.dispatcher.core.scheduler.node_index.queue import SchedulingQueue
 from swarmbus.dispatcher.core.scheduler.node_index.reservations import ResourceReservations
 from swarmbus.dispatcher.core.scheduler.pending_tasks import PendingTasks
-from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.objects import Network, SpecVersion
 from swarmbus.kit.model.specs import EndpointSpec, Resources, TaskSpec
@@ -50,8 +50,6 @@ class SchedulerState:
         self.groups: dict[task_group.GroupKey, task_group.SchedulingGroup] = {}
         self.tried_nodes: dict[task_group.GroupKey, dict[int, set[NodeId]]] = {}
         """For each group and slot, the nodes that rejected a task during the search for its bind mounts."""
-        self.locate_databases: Callable[[ServiceId], Mapping[int, NodeId]] = lambda _: {}
-        """Returns, by slot, the nodes that report a service's database outside a volume."""
         self.created_this_pass: dict[task_group.GroupKey, None] = {}
         """The groups with tasks that other loops created in the current pass, and that aren't stored yet."""
 

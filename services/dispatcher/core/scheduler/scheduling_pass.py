@@ -8,7 +8,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.local_volumes.affinity import list_reserved_nodes
+from swarmbus.dispatcher.core.local_volumes.affinity import list_reserved_nodes, max_concurrent_tasks
 from swarmbus.dispatcher.core.local_volumes.bind_directories import DIRECTORIES, list_task_directories
 from swarmbus.dispatcher.core.local_volumes.placement import is_backup_on_paused_node
 from swarmbus.dispatcher.core.planning.control_loop import (
@@ -34,11 +34,13 @@ from swarmbus.dispatcher.core.scheduler.site_avoidance import AVOIDS_SITES, list
 from swarmbus.dispatcher.core.tasks.lifecycle import IDLE_REASON, PENDING
 from swarmbus.dispatcher.core.tasks.lifecycle import with_desired_state as wanted_state
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.liveness import is_task_active
+from swarmbus.kit.model.liveness import is_task_active, is_task_serving
 from swarmbus.kit.model.objects import Task, TaskStatus
+from swarmbus.kit.model.specs import is_global
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_text import format_reason
+from swarmbus.kit.model.storage.app_directories import get_app_directory
 
 ASSIGNED = "scheduler assigned task to node"
 CONFIRMED = "scheduler confirmed task can run on preassigned node"
@@ -191,15 +193,31 @@ class SchedulingPass:
         """Place tasks in order. A service that wakes prefers its last node, which already has its image."""
         has_record = DIRECTORIES.find(self._view, group.name.lower()) is not None
         has_mounts = (has_record or len(tasks) == 1) and any(list_task_directories(self._view, task) for task in tasks)
-        if has_mounts or self._scheduler.locate_databases(group.service):
+        if has_mounts:
             return list(place_near_directories(self._scheduler, self._view, tasks, self.now, within))
         ids = [task.id for task in tasks]
         reservations, last_node = self._scheduler.reservations, _find_node_before_sleep(self._view, group.service)
-        row = None if last_node is None else self._scheduler.fleet.row_of.get(last_node)
-        first = () if row is None else reservations.place_tasks(group, ids[:1], self.now, within & (1 << row))
+        preferred = _to_bits(self._scheduler, [last_node] if last_node else ()) or self._locate_application(tasks[0])
+        first = reservations.place_tasks(group, ids[:1], self.now, within & preferred) if preferred else ()
         if not first:
             return reservations.place_tasks(group, ids, self.now, within)
         return (*first, *(reservations.place_tasks(group, ids[1:], self.now, within) if len(ids) > 1 else ()))
+
+    def _locate_application(self, task: Task) -> Bits:
+        """Return the nodes that a service's only task shares with its application, so that first data needs no move."""
+        view, service = self._view, self._view.services.get(task.service_id)
+        if service is None or not (name := get_app_directory(service.spec.task)):
+            return 0
+        is_move = any(
+            is_task_serving(x) and x.spec_version == task.spec_version
+            for x in view.get_slot_tasks(service.id, task.slot)
+        )
+        if is_move or task.attempt > 2 or is_global(service.spec) or max_concurrent_tasks(service.spec) > 1:
+            return 0
+        siblings = (each.id for each in view.services.values() if get_app_directory(each.spec.task) == name)
+        tasks = (*view.get_slot_tasks(each, 1) for each in siblings)
+        entries = filter(None, (self._scheduler.reservations.entries.get(each.id) for each in tasks))
+        return sum({1 << each.row for each in entries})
 
     def _take_unplaced_task_ids(self, group: SchedulingGroup, limit: int) -> list[TaskId]:
         """Return a group's next unplaced tasks. Each is returned once per pass."""
@@ -269,19 +287,18 @@ class SchedulingPass:
 def place_near_directories(
     scheduler: SchedulerState, view: PlannerView, tasks: Sequence[Task], now: float, within: Bits
 ) -> Iterator[Placement]:
-    """Place a service's tasks on the nodes that last had their databases or bind mounts, or else on the next ones.
+    """Place a service's tasks on the nodes that last had their bind mounts, or else on the next ones.
 
     When every suitable node has rejected a slot's task, the search starts again.
     """
-    place, databases = scheduler.reservations.place_tasks, scheduler.locate_databases(tasks[0].service_id)
+    place = scheduler.reservations.place_tasks
     for task in tasks:
         group = scheduler.get_task_group(view, group_key(task))
         assert group is not None, "a template is retained while a task refers to it"
         last = _to_bits(scheduler, (each.use.node_id for each in list_task_directories(view, task)))
         tried = scheduler.tried_nodes.get(group.key, {}).get(task.slot, set())
         untried = ~_to_bits(scheduler, tried)
-        database = _to_bits(scheduler, [databases[task.slot]] if task.slot in databases else ())
-        for rows in (database, last & untried, untried, last, ~untried):
+        for rows in (last & untried, untried, last, ~untried):
             if rows and (placed := place(group, (task.id,), now, within & rows)):
                 break
         else:

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.local_volumes.app_directories import get_app_role
 from swarmbus.dispatcher.core.local_volumes.assignments import list_pinned_volumes, list_required_volumes
 from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories, list_unpinned_sources
 from swarmbus.dispatcher.core.permissions.image_logins import find_task_logins
@@ -35,6 +36,7 @@ from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Tas
 from swarmbus.kit.model.specs import GenericResource
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.app_directories import AppRole
 from swarmbus.kit.model.storage.volumes import PublicationState
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -346,6 +348,7 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
         if service is None or spec is None
         else list_pinned_volumes(view, service, task, spec, required),
         required_volumes=required,
+        app_role=AppRole.SERVICE if service is None else get_app_role(service),
         isolated_volumes=() if spec is None else list_isolated_volumes(view, spec),
         required_directories={
             each.mount.source: each.use.node_name for each in directories if each.use.node_id != task.node_id

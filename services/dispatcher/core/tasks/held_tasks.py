@@ -3,7 +3,7 @@
 Invariants:
 
 - A hold is part of the record of an active deployment, so it can't outlast that deployment.
-- A hold never takes the traffic from a service's last running tasks.
+- A hold never takes the traffic from a service's last running tasks, unless gateways hold its clients.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ class HeldTasks:
             return False
         return any(hold.has_version(task.spec_version) and task.id not in passed for hold, passed in self._holds)
 
-    def select_routable(self, tasks: list[Task]) -> list[Task]:
+    def select_routable(self, tasks: list[Task], *, may_be_empty: bool = False) -> list[Task]:
         """Return those of a service's running tasks that may get traffic."""
         if not self._holds:
             return tasks
         free = [task for task in tasks if task not in self]
-        return free if any(map(is_task_running, free)) else tasks
+        return free if may_be_empty or any(map(is_task_running, free)) else tasks
 
 
 def list_changed_holds(event: ObjectChangeEvent) -> list[ServiceId]:

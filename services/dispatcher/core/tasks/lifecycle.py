@@ -102,7 +102,7 @@ def new_task(
     """
     template = service.spec.task
     ready = is_endpoint_allocated(service) and not service.spec.depends_on and not template.networks
-    if ready and template.container.mounts and not is_global(service.spec):
+    if ready and not is_global(service.spec):
         ready = not any(find_local_volume_mounts(template))
     ready = ready and template.copies is None
     status = TaskStatus(

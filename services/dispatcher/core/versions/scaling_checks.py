@@ -9,7 +9,7 @@ from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.storage.local_volumes import SLOT
+from swarmbus.kit.model.storage.local_volumes import SLOT, has_mounts, is_app_directory
 from swarmbus.kit.model.storage.volumes import GROUP, AccessSharing
 from swarmbus.kit.model.validation.validate_scaling import CANARY_VOLUME_HINT, describe_canary_volume_conflict
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, with_autoscale
@@ -49,14 +49,14 @@ def find_canary_volume_conflicts(view: StoreView, spec: ServiceSpec) -> Iterator
 
 def _iter_pinned_mount_sources(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Yield the source of each mount whose volume is pinned, or will be, and has a single writer."""
-    if not spec.task.container.mounts:
+    if not has_mounts(spec.task):
         return
     service = view.find_service_by_name(spec.annotations.name)
     service_id = "" if service is None else service.id
     slots = {1, *(task.slot for task in (() if service is None else view.tasks_of_service(service.id).values()))}
     for mounted in (*list_slot_volume_mounts(spec, service_id, slot) for slot in slots):
         volume = view.find_pinned_volume(mounted.key)
-        has_one_writer = mounted.is_slots_own or max_concurrent_tasks(spec) == 1
+        has_one_writer = mounted.is_slots_own or is_app_directory(mounted.key) or max_concurrent_tasks(spec) == 1
         if is_volume_unpinned(view, spec, mounted):  # One of the replicas that were spread can still have a pin.
             has_one_writer = bool(volume and volume.slot and volume_pins_slot(view, spec, mounted, volume, volume.slot))
         if has_one_writer:

@@ -41,7 +41,6 @@ version.
 _EXCLUDE_HINT: Final = "exclude it with .gitignore"
 _UNTRACKED: Final = "?"
 """The ``git ls-files`` tag for an untracked file."""
-_SQLITE: Final = b"SQLite format 3\0"
 _LFS: Final = b"version https://git-lfs.github.com/spec/"
 
 
@@ -115,14 +114,6 @@ def list_tracked_files(directory: Path) -> set[str]:
     with suppress(InvalidArgument):
         return set(map(os.fsdecode, _run_git(directory, "ls-files", "-z", "--recurse-submodules").split(b"\0")))
     return set()
-
-
-def find_sqlite_databases(
-    directory: Path, include: Sequence[str] = (), secret_files: Collection[Path] = ()
-) -> list[str]:
-    """Return the paths of the application's files that are SQLite databases."""
-    names = _select_files(directory, include, secret_files)[0]
-    return [name for name in names if _file_starts_with(directory / name, _SQLITE)]
 
 
 def is_lfs_pointer(path: Path) -> bool:

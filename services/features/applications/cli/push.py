@@ -126,7 +126,7 @@ class Push:
         if settings.build == "auto":
             settings = replace(settings, build="prefer-cluster")
         drop = format_command("drop-settings")
-        pusher = Pusher(detect_app_origin(Path()), self._base is not None, has_setup, flags.drop_settings, drop)
+        pusher = Pusher(detect_app_origin(Path()), self._base is not None, flags.drop_settings, drop)
         context.output.on_interrupt = "interrupted: no service was changed"
         async with open_commit(
             context, self.app, CommitSource(self._repository, commit, flags.path), pusher

@@ -13,7 +13,6 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.detection.python import (
     HOSTS_VARIABLE,
     KEY_VARIABLE,
@@ -218,7 +217,7 @@ class SettingsAdvice:
         settings = self._settings
         script = shlex.quote(settings.script or "manage.py")
         migrate = f"run `swarmctl exec {self._name} python {script} migrate`"
-        if settings.is_empty and Fixable.SQLITE not in self._offered:
+        if settings.is_empty:
             yield f"the database of {self._name} has no tables\n  hint: {migrate}"
         elif settings.unapplied:
             yield f"the database of {self._name} has unapplied migrations ({settings.unapplied})\n  hint: {migrate}"

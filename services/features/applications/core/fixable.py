@@ -11,6 +11,5 @@ class Fixable(StrEnum):
     HOST = "rejects_host"
     DEBUG = "debug"
     KEY = "weak_key"
-    SQLITE = "sqlite"
     POSTGRES = "postgres"
     REDIS = "redis"

@@ -21,13 +21,15 @@ from swarmbus.kit.model import specs
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service
+from swarmbus.kit.model.previous_release.linked_paths import split_links
 from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import RestartCondition
+from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_requested_pinning, get_volume_key
 from swarmbus.kit.model.validation.secret_variables import select_secret_variables_label
 from swarmbus.kit.model.workloads.one_off_tasks import IDLE_COMMAND, ONE_OFF_LABEL
-from swarmbus.kit.model.workloads.persistent_paths import prefix_links, split_links
+from swarmbus.kit.model.workloads.persistent_paths import with_directory
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
 
 _PORT_TEMPLATE: Final = re.compile(r'\{\{-?\s*\.Task\.Port(?:\s+"([^"]*)")?\s*-?\}\}')
@@ -68,22 +70,23 @@ def build_one_off_spec(
     # Copy the expiry label, because a service without it would make a preview environment permanent.
     labels = {key: value for key, value in spec.annotations.labels.items() if key in {STACK_LABEL, EXPIRY_LABEL}}
     annotations = specs.Annotations(name=name, labels={**labels, ONE_OFF_LABEL: source.name})
-    return specs.ServiceSpec(annotations=annotations, task=task, mode=specs.ReplicatedJob())
+    one_off = specs.ServiceSpec(annotations=annotations, task=task, mode=specs.ReplicatedJob())
+    return with_directory(one_off, get_app_directory(spec.task))
 
 
 def build_one_off_command(source: specs.ServiceSpec, command: Sequence[str]) -> tuple[str, ...]:
-    """Return the arguments that run a user's command, after the source service's links and profile scripts.
+    """Return the arguments that run a user's command, after the source service's profile scripts.
 
     A single argument that contains spaces is a shell command line.
     """
     is_line = len(command) == 1 and len(command[0].split()) > 1
-    links, own = split_links(get_argv(source.task.container))
+    _, own = split_links(get_argv(source.task.container))
     *shell, script = own or ("",)
     setup = script.rpartition("\n")[0] if tuple(shell) == parse_procfile_command("")[:-1] else ""
     if not setup and not is_line:
-        return prefix_links(links, command)
+        return tuple(command)
     line = command[0] if is_line else f"exec {shlex.join(command)}"
-    return prefix_links(links, parse_procfile_command(f"{setup}\n{line}".lstrip("\n")))
+    return parse_procfile_command(f"{setup}\n{line}".lstrip("\n"))
 
 
 def _resolve_volumes(
@@ -95,6 +98,8 @@ def _resolve_volumes(
     has_pinned = False
     for mounted in list_slot_volume_mounts(source.spec, source.id, 1):
         copies = [each for each in volumes if get_volume_key(each.held) == mounted.key]
+        if mounted.is_optional and not copies:
+            continue
         mount = replace(mounted.mount, source=mounted.key.name)
         if any(each.kept for each in copies) and get_requested_pinning(mount) is not False:
             has_pinned = True

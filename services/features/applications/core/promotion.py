@@ -13,18 +13,13 @@ from swarmbus.features.releases.interface.values import VERIFY_LABEL_PREFIX
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments, without_attachments
 from swarmbus.kit.model.networking.ingress import LABELS
+from swarmbus.kit.model.previous_release.linked_paths import without_links
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.app_directories import is_covered
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
-from swarmbus.kit.model.workloads.persistent_paths import (
-    LINKED_VOLUME,
-    get_entry_path,
-    get_links,
-    is_covered,
-    prefix_links,
-)
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
 
 Processes = Mapping[str, ServiceSpec]
@@ -48,20 +43,18 @@ def list_missing_paths(build: Processes, promoted: Processes) -> list[str]:
         for x in _list_stored_paths(build[name])
         if not is_covered(x, _list_stored_paths(spec))
     )
-    return sorted(set(map(get_entry_path, found)) - {f"/{LINKED_VOLUME}"})
+    return sorted(set(found))
 
 
 def _list_stored_paths(spec: ServiceSpec) -> list[str]:
-    mounts = (each for each in spec.task.container.mounts if each.type is not MountType.TMPFS and not each.read_only)
-    return [*get_links(spec.task).entries, *(each.target for each in mounts)]
+    mounts = without_links(spec.task).container.mounts
+    return [each.target for each in mounts if each.type is not MountType.TMPFS and not each.read_only]
 
 
 def with_build(spec: ServiceSpec, build: ServiceSpec) -> ServiceSpec:
-    """Return a spec with the image and the command of another. It keeps the links to its own persistent paths."""
-    built, links = build.task.container, get_links(spec.task)
-    container = replace(
-        spec.task.container, image=built.image, command=prefix_links(links, built.command), args=built.args
-    )
+    """Return a spec with the image and the command of another."""
+    built = without_links(build.task).container
+    container = replace(spec.task.container, image=built.image, command=built.command, args=built.args)
     placement = replace(spec.task.placement, platforms=build.task.placement.platforms)
     return replace_task(spec, container=container, placement=placement)
 

@@ -2,30 +2,18 @@
 
 from __future__ import annotations
 
-import posixpath
 import re
-from collections.abc import Iterator, Mapping
-from typing import Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final
 
 DOCKERFILE: Final = "Dockerfile"
 DEFAULT_PORT: Final = 8080
 """The value of ``PORT`` for an image that exposes no port."""
 _PORT_MAX: Final = 65535
 _ARGUMENTS_LENGTH_MAX: Final = 20_000
-_INSTRUCTION: Final = re.compile(r"(?im)^[ \t]*(FROM|ARG|ENV|EXPOSE|WORKDIR|VOLUME|COPY|ADD)[ \t]+(.*)")
+_INSTRUCTION: Final = re.compile(r"(?im)^[ \t]*(FROM|ARG|ENV|EXPOSE)[ \t]+(.*)")
 _ASSIGNMENT: Final = re.compile(r"""(\w+)=["']?([^\s"']*)""")
-_PATH: Final = re.compile(r"""[^\s"',\[\]]+""")
 _VARIABLE: Final = re.compile(r"\$\{?(\w+)(?::?-([^}]*))?\}?")
-
-
-class ImageLayout(NamedTuple):
-    """The settings of a build stage."""
-
-    workdir: str = "/"
-    volumes: tuple[str, ...] = ()
-    env: Mapping[str, str] = frozendict()
-    destinations: tuple[str, ...] = ()
-    """The absolute paths that ``COPY`` and ``ADD`` write to."""
 
 
 def find_exposed_port(text: str) -> int | None:
@@ -41,27 +29,6 @@ def find_exposed_port(text: str) -> int | None:
             ports += [each.lower().removesuffix("/tcp") for each in fields]
     numbers = (int(each) for each in (*ports, variables.get("PORT", "")) if re.fullmatch(r"[0-9]{1,5}", each))
     return next((each for each in numbers if 0 < each <= _PORT_MAX), None)
-
-
-def read_image_layout(text: str) -> ImageLayout:
-    """Return the settings of the last build stage."""
-    stages: dict[str, ImageLayout] = {}
-    name, stage = "", ImageLayout()
-    for keyword, fields, assigned in _read_instructions(text):
-        if keyword == "FROM" and fields:
-            name, stage = fields[-1].lower(), stages.get(fields[0].lower(), ImageLayout())
-        elif keyword == "WORKDIR" and fields:
-            stage = stage._replace(workdir=posixpath.normpath(posixpath.join(stage.workdir, fields[0])))
-        elif keyword == "VOLUME":
-            paths = (each for each in _PATH.findall(" ".join(fields)) if each.startswith("/"))
-            stage = stage._replace(volumes=(*stage.volumes, *map(posixpath.normpath, paths)))
-        elif keyword in {"COPY", "ADD"} and (words := _PATH.findall(" ".join(fields))):
-            path = posixpath.normpath(posixpath.join(stage.workdir, words[-1]))
-            stage = stage._replace(destinations=(*stage.destinations, path))
-        elif keyword == "ENV":
-            stage = stage._replace(env={**stage.env, **assigned})
-        stages[name] = stage
-    return stage
 
 
 def _read_instructions(text: str) -> Iterator[tuple[str, list[str], dict[str, str]]]:

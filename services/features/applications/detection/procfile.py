@@ -16,10 +16,10 @@ from swarmbus.features.applications.detection.node_workspaces import find_enclos
 from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.networking.port_policies import format_access_options
+from swarmbus.kit.model.previous_release.linked_paths import split_links
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import RELEASE, escape_template
-from swarmbus.kit.model.workloads.persistent_paths import split_links
 from swarmbus.spec.stack.scaling import render_scaling_keys
 from swarmbus.spec.stack.stack_part import list_service_extensions
 from swarmbus.spec.text_files import read_user_file

@@ -17,13 +17,12 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from swarmbus.features.applications.core.build_hints import format_retry_command, retrying_with
+from swarmbus.features.applications.core.build_hints import retrying_with
 from swarmbus.features.applications.core.setup.model import DeployCommands
 from swarmbus.features.applications.git.checkout import check_out, hide_checkout
 from swarmbus.features.applications.git.losses import list_lost_data, list_lost_settings
 from swarmbus.features.applications.git.repository import GitError, run_git
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_origins
-from swarmbus.features.applications.workflows.data.written_files import fetch_files, list_entries
 from swarmbus.features.applications.workflows.source.app_detection import DETECTED
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import (
@@ -39,8 +38,6 @@ from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, P
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.transient import is_transient
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS
-from swarmbus.kit.model.workloads.persistent_paths import format_set_command, is_covered
 from swarmbus.kit.runtime.text_files import is_allowed_path, reading_only_from
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import fetch_variables
@@ -64,7 +61,6 @@ class Pusher(NamedTuple):
     origin: AppOrigin
     is_same_app: bool
     """Whether the commit's history, or the user, confirms that it belongs to the deployed application."""
-    accepts_setup: bool
     drops_settings: bool
     drop_command: str
 
@@ -181,18 +177,6 @@ async def _check_stack(
     if lost:
         drop = f"`{pusher.drop_command}`" if pusher else f"`swarmctl deploy --name {app}` once in a new clone"
         hints = ["to keep them, commit the stack.yaml or Procfile that has them", *hints, f"to drop them, run {drop}"]
-    elif stored.values.get(PERSISTENT_PATHS) != "" and not (pusher and pusher.accepts_setup):
-        found = [each for each in await fetch_files(context, existing) if each.is_in_use]
-        # The release itself moves a database to a volume, together with the other files.
-        entries = () if any(each.databases for each in found) else list_entries(found)
-        if unsaved := [each for each in entries if not is_covered(each, file.persistent_paths)]:
-            lost = [f"the files that it wrote to {', '.join(unsaved)}"]
-            keep = format_set_command(app, (*file.persistent_paths, *unsaved), format_retry_command())
-            drop = pusher.drop_command if pusher else f"swarmctl deploy --name {app}"
-            hints = [f"to keep them on a volume, run `{keep}`", f"to start without them, run `{drop}`"]
-            if not file.persistent_paths:
-                hints.append(f"if its files are always disposable, run `swarmctl env set {app} {PERSISTENT_PATHS}=`")
-    if lost:
         error = FailedPrecondition(f"the commit was not deployed, because {app} would lose {'; '.join(lost)}")
         error.__notes__ = hints
         raise error

@@ -21,11 +21,14 @@ from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.status_text import format_status_message
+from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
+from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_visible_volumes
 from swarmbus.operations.reachability import find_public_hosts
 
 
@@ -56,6 +59,8 @@ class AppInfo(Value, frozen=True, kw_only=True):
     domains: tuple[str, ...]
     processes: tuple[AppProcess, ...]
     databases: tuple[str, ...]
+    data: tuple[str, ...]
+    """Each local volume that the processes have written to, including their directory, with its node and size."""
     maintenance: bool
     admin_only: str
     """Why only admins can deploy the application. Empty if its operators can too."""
@@ -88,6 +93,7 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
     admin_only = await fetch_admin_only(context, [each.spec for each in services])
     operators = await _fetch_operator_stacks(context)
     follows = (await call_method(client, LIST_FOLLOWS, ListFollowsRequest())).follows
+    volumes, names = await list_visible_volumes(client), {each.id: each.name for each in nodes}
     found = []
     for app, own in apps.items():
         history = await client.releases.list(app)
@@ -110,6 +116,11 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
             domains=tuple(dict.fromkeys(host for each in routes for host in each.hosts if host != ANY)),
             processes=processes,
             databases=tuple(sorted({x.name for each in own for x in list_attachments(each.spec)})),
+            data=tuple(
+                f"{each.name} on {names.get(each.node_id, each.node_id)} ({format_size(each.held.size_bytes)})"
+                for each in volumes
+                if each.held.made_at and any(can_mount_volume(x.spec.task, get_volume_key(each.held)) for x in own)
+            ),
             maintenance=maintenance,
             admin_only=next(reasons, ""),
             operators=None if operators is None else tuple(sorted(allowed)),

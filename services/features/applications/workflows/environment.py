@@ -10,8 +10,8 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from swarmbus.features.applications.core.declared_paths import parse_paths
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
-from swarmbus.features.applications.workflows.data.persistent_paths import parse_persistent_paths
 from swarmbus.features.releases.interface.deploying import Deployment, predict_release, release_changes
 from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, ReleaseStep, find_current_release
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
@@ -19,12 +19,12 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.storage.app_directories import DISPOSABLE_PATHS, PERSISTENT_PATHS
 from swarmbus.kit.model.workloads.app_variables import (
     DISABLE_FROZEN_LOCKFILE,
     FIXED_PORT,
     LISTEN_ON_ALL,
     NODE_VERSION,
-    PERSISTENT_PATHS,
     PYTHON_PACKAGE_CHANGES,
     PYTHON_PACKAGES_DATE,
     PYTHON_VERSION,
@@ -178,8 +178,8 @@ def check_variables(changes: Changes) -> None:
             raise InvalidArgument.at(name, "must be UTF-8 text without null bytes", hint="encode it with base64")
         if len(f"{name}={value}".encode()) > VARIABLE_BYTES_MAX:
             raise InvalidArgument.at(name, f"must be at most {VARIABLE_BYTES_MAX} bytes", hint="use a secret instead")
-        if name == PERSISTENT_PATHS:
-            parse_persistent_paths(value.split(","))
+        if name in {PERSISTENT_PATHS, DISPOSABLE_PATHS}:
+            parse_paths(name, value.split(","))
 
 
 def find_outdated_processes(processes: Sequence[Service], variables: AppVariables) -> list[Service]:

@@ -17,6 +17,7 @@ from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.previous_release.linked_paths import check_nodes_are_upgraded, split_links
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.security.app_sharing import format_share_command, is_unconfined
 from swarmbus.kit.model.specs import ServiceSpec
@@ -59,6 +60,8 @@ async def open_one_off_command(
 
 async def plan_one_off_task(context: Context, app: str, source: Service) -> ServiceSpec:
     client = context.client
+    if split_links(source.spec.task.container.command)[0]:
+        check_nodes_are_upgraded(await client.nodes.list(), f"run a command for {app}")
     has_mounts = bool(source.spec.task.container.mounts)
     volumes = await list_local_volumes(client) if has_mounts else ()
     tasks = await client.services.tasks(source.id) if has_mounts else ()

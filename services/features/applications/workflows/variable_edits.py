@@ -16,9 +16,8 @@ import msgspec
 
 from swarmbus.client.client import Client
 from swarmbus.features.applications.workflows import environment
-from swarmbus.features.applications.workflows.data.carried_data import protect_files
-from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions
-from swarmbus.features.releases.interface.values import PlanAction, ReleasePlan
+from swarmbus.features.releases.interface.deploying import Deployment
+from swarmbus.features.releases.interface.values import PlanAction
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
@@ -121,9 +120,6 @@ async def preview_edits(client: Client, app: str, version: str, changes: Changes
     for process in processes:
         add_variables(process.spec, new, admin_only)
     steps = await environment.predict_steps(context, app, processes, changes, new)
-    await protect_files(
-        context, ReleasePlan(stack=app, source="", steps=steps), DeployOptions(), is_dry_run=True, variables=new
-    )
     replaced = (each for each in _list_attached(old, processes) if changes.get(each.name) is not None)
     notes += (f"warning: {each.name} replaces the value from {each.origin}" for each in replaced)
     updated = [each for each in steps if each.verb is PlanAction.UPDATE]

@@ -31,7 +31,7 @@ from swarmbus.kit.model.specs import Replicated, ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.disk_space import FULL_BYTES, FULL_FRACTION
 from swarmbus.kit.model.status.remedy import suggest
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, has_mounts
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.model.validation.validate import MEMORY_BYTES_MIN, NANO_CPUS_MIN
 from swarmbus.kit.model.workloads.constraints import NODE_LABELS, Operator, parse_constraint
@@ -68,7 +68,7 @@ def could_run(service: Service, lost_nodes: Sequence[Node]) -> bool:
 
 def iter_slot_volumes(service: Service) -> Iterator[set[VolumeKey]]:
     """Yield the local volumes of each of a service's slots."""
-    for slot in list_volume_slots(service) if service.spec.task.container.mounts else ():
+    for slot in list_volume_slots(service) if has_mounts(service.spec.task) else ():
         yield {each.key for each in list_slot_volume_mounts(service.spec, service.id, slot)}
 
 

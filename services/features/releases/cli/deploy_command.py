@@ -21,7 +21,7 @@ from swarmbus.features.releases.cli.brief_progress import BriefDisplay
 from swarmbus.features.releases.core.rollout.failures import StartupFailed
 from swarmbus.features.releases.core.verify_settings import parse_check_path
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_reports
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment, protect_deployment
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.planning.apply import (
     with_failed_jobs,
 )
@@ -44,7 +44,6 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.parsing import parse_duration_s, parse_optional
-from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
@@ -156,8 +155,6 @@ async def show_plan(
     from swarmbus.features.releases.cli.markdown import format_plan_as_markdown  # noqa: PLC0415 - needed only to print a deployment plan
 
     file, plan = await plan_stack(context, file, options)
-    if flags.for_dashboard and await context.get_role() is not UserRole.VIEWER:
-        await protect_deployment(context, plan, options, is_dry_run=True)
     if plan.effects is None:
         context.output.print_to_stderr(
             "cannot predict the effect on tasks: you do not have access to the other workloads on the nodes"

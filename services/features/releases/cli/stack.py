@@ -36,7 +36,6 @@ from swarmbus.features.releases.workflows.deploying.retained_variables import (
     prepare_removal,
     retain_variables,
 )
-from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart
 from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.features.releases.workflows.planning.retained import list_retained_objects
 from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
@@ -47,7 +46,6 @@ from swarmbus.features.releases.workflows.stack.options import (
     read_stack_file,
 )
 from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, SwarmError
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Service
@@ -423,10 +421,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     if not (services or others or retained or has_release) and end is None:
         raise NotFound(f"there is no stack {stack!r}")
     has_retained = any(noun == "service" for noun, _ in retained)
-    parts = load_parts(TaskDataPart) if end is None else ()
-    has_files = any([await each.report_before_removal(context, services) for each in parts])
     keeps_variables = (end is None or has_retained) and await prepare_removal(
-        context, stack, services, has_retained=has_retained or has_files
+        context, stack, services, has_retained=has_retained
     )
     outcome, deadline = await _remove_services(context, services), context.clock.monotonic() + RELEASE_END_S
     while has_release and not outcome:  # A release or its rollback can create services until it finishes.
@@ -450,7 +446,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     else:
         await _report_remaining_volumes(context, services, keepers)
     if keeps_variables and not outcome:
-        await retain_variables(context, stack, services, has_files=has_files)
+        await retain_variables(context, stack, services)
     if retained:
         context.output.print_to_stderr(describe_retained_objects(stack, retained))
     return outcome or others_outcome

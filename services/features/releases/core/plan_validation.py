@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.features.releases.messages import PLAN_BYTES_MAX
 from swarmbus.features.releases.records import PARTIAL_RELEASES_MAX, PlanAction, ReleasePlan, ReleaseStep
-from swarmbus.kit.errors import InvalidArgument, PermissionDenied, reject
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.objects import Service, get_stack_name
@@ -21,6 +21,7 @@ from swarmbus.kit.model.security.registry_logins import get_login, is_same_regis
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.validation.list_limits import (
     COMBINATIONS_MAX,
     FREE_KEY_LENGTH,
@@ -28,6 +29,7 @@ from swarmbus.kit.model.validation.list_limits import (
     NESTED_ITEMS_MAX,
     list_limit_problems,
 )
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.state.state import StoreState
 
@@ -80,6 +82,8 @@ def validate_plan(state: StoreState, plan: ReleasePlan, operator: User | None) -
     for name, spec in ((step.name, step.spec) for step in plan.all_steps if step.spec is not None):
         if spec.annotations.name != name or spec.annotations.labels.get(STACK_LABEL) != plan.stack:
             raise InvalidArgument.at("plan.steps", f"has a service that doesn't belong to stack {plan.stack}", name)
+        if is_app_process(spec) and not get_app_directory(spec.task):
+            raise FailedPrecondition(f"this client would not keep the files of {name}: upgrade swarmctl")
 
 
 def _iter_unstored_specs(state: StoreState, plan: ReleasePlan) -> Iterator[tuple[ServiceSpec, ServiceSpec | None]]:

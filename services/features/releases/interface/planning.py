@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart, list_stopped_processes
 from swarmbus.features.releases.workflows.planning.build import (
     DockerfileBuild,
     NodeImage,
@@ -33,10 +32,8 @@ __all__ = [
     "SourceBuild",
     "SourceBuildsPart",
     "StackState",
-    "TaskDataPart",
     "choose_image_tag",
     "follow_fingerprint",
-    "list_stopped_processes",
     "load_setup_provider",
     "restore_attachments",
 ]

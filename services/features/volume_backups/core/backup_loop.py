@@ -31,7 +31,7 @@ from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_text import format_reason
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, has_mounts
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -118,7 +118,7 @@ def _writes_to_volume(view: PlannerView, task: Task, key: VolumeKey) -> bool:
     """Return whether a task is running with a volume mounted read-write."""
     template = get_task_spec(view, task)
     node = get_task_node(view, task)
-    if template is None or node is None or not template.task.container.mounts or not is_task_active(task):
+    if template is None or node is None or not has_mounts(template.task) or not is_task_active(task):
         return False
     if task.status.state is not TaskState.RUNNING:
         return False

@@ -67,7 +67,7 @@ from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import (
     NODE_ENGINE_NAME,
     VolumeKey,
-    get_volume_engine,
+    get_source_engine,
     list_volume_sources,
 )
 from swarmbus.kit.model.syntax.wildcards import extract_slot_number
@@ -147,7 +147,7 @@ def find_volume_consumers(services: Iterable[Service], key: VolumeKey) -> list[S
     found = []
     for service in services:
         task = service.spec.task
-        if get_volume_engine(task.driver) != key.engine:
+        if get_source_engine(task, key.name) != key.engine:
             continue
         for source in list_volume_sources(task):
             pattern = SLOT.sub("\0", service.name.join(SERVICE.split(source)))

@@ -16,7 +16,11 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.specs import Annotations, Replicated, SecretReference, SecretSpec, ServiceSpec
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volume_mounts, get_volume_engine
+from swarmbus.kit.model.storage.local_volumes import (
+    VolumeKey,
+    find_local_volume_mounts,
+    get_source_engine,
+)
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.operations import system_services
 from swarmbus.operations.context import Context
@@ -32,7 +36,7 @@ def list_backup_volume_keys(backup: StackBackup, services: Iterable[ServiceSpec]
         name = jobs.SERVICE.sub(lambda _, own=spec.annotations.name: own, backup.source)  # type: ignore[misc]
         slots = spec.mode.replicas if isinstance(spec.mode, Replicated) and jobs.SLOT.search(name) else 1
         for slot in range(1, slots + 1):
-            yield VolumeKey(engine=get_volume_engine(spec.task.driver), name=jobs.SLOT.sub(str(slot), name))
+            yield VolumeKey(engine=get_source_engine(spec.task, name), name=jobs.SLOT.sub(str(slot), name))
 
 
 def list_backups(

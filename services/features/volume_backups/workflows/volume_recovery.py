@@ -44,6 +44,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_requested_pinning,
     get_volume_key,
     get_volume_reference_names,
+    has_mounts,
     is_volume_name,
 )
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -98,7 +99,7 @@ async def list_volume_items(
 
 def _iter_mounted_volumes(services: Sequence[Service]) -> Iterator[VolumeKey]:
     """Yield the volumes of the services' slots, except those of which each node has a copy."""
-    for service in (each for each in services if each.spec.task.container.mounts):
+    for service in (each for each in services if has_mounts(each.spec.task)):
         replicas = max_concurrent_tasks(service.spec)
         for slot in range(1, replicas + 1):
             for each in list_slot_volume_mounts(service.spec, service.id, slot):

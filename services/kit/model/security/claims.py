@@ -24,7 +24,7 @@ from swarmbus.kit.model.security.host_access import (
 )
 from swarmbus.kit.model.specs import Mount, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.storage.local_volumes import list_source_names
+from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts, list_source_names
 from swarmbus.kit.model.storage.volumes import GROUP
 from swarmbus.kit.model.workloads.scaling import list_target_services
 
@@ -78,7 +78,9 @@ class Claims:
     def volumes(self) -> tuple[Mount, ...]:
         """The mounts of named volumes. A source with ``SLOT_SUFFIX`` counts as one mount for each of its volumes."""
         kinds = (MountType.VOLUME, MountType.CLUSTER)
-        mounts = (each for each in self.spec.task.container.mounts if each.type in kinds and each.source)
+        task = self.spec.task
+        directory = (x for x in find_local_volume_mounts(task) if x not in task.container.mounts)
+        mounts = (each for each in (*task.container.mounts, *directory) if each.type in kinds and each.source)
         return tuple(replace(each, source=name) for each in mounts for name in list_source_names(each.source))
 
     @cached_property

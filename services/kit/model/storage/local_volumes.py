@@ -20,6 +20,7 @@ from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import Mount, TaskSpec, VolumeCopy
 from swarmbus.kit.model.stacks import name_in_stack
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.app_directories import NAME_SUFFIX, declares_data, get_app_directory
 from swarmbus.kit.model.syntax.template_parser import split_literal_text
 from swarmbus.kit.model.syntax.wildcards import matches_literal_parts
 from swarmbus.kit.model.value import Value
@@ -97,9 +98,32 @@ def get_volume_engine(driver: str) -> str:
 def find_local_volume_mounts(template: TaskSpec) -> Iterator[Mount]:
     """Yield the mounts in a task spec that are named volumes stored on the task's node.
 
-    Their source names can contain templates.
+    Their source names can contain templates. One of them stands for an application's directory, which may not exist.
     """
-    return filter(_is_local_volume_mount, template.container.mounts)
+    yield from filter(_is_local_volume_mount, template.container.mounts)
+    if (name := get_app_directory(template)) and not any(
+        is_directory_mount(template, x) for x in template.container.mounts
+    ):
+        labels = {PIN_LABEL: "yes"} if declares_data(template) else {}
+        yield Mount(type=MountType.VOLUME, source=name, target=f"/{NAME_SUFFIX}", labels=labels)
+
+
+def has_mounts(template: TaskSpec) -> bool:
+    """Return whether a task has a mount, or an application's directory."""
+    return bool(template.container.mounts or get_app_directory(template))
+
+
+def is_directory_mount(template: TaskSpec, mount: Mount) -> bool:
+    return mount.target == f"/{NAME_SUFFIX}" and mount.source == get_app_directory(template) != ""
+
+
+def is_app_directory(key: VolumeKey | HeldVolume) -> bool:
+    return not key.engine and key.name.endswith(NAME_SUFFIX)
+
+
+def get_source_engine(template: TaskSpec, source: str) -> str:
+    """Like ``get_volume_engine``, for one of a task's volumes. The node has the directory of a container too."""
+    return "" if source == get_app_directory(template) else get_volume_engine(template.driver)
 
 
 def list_source_names(source: str) -> tuple[str, ...]:
@@ -126,7 +150,7 @@ def can_mount_volume(template: TaskSpec, key: VolumeKey) -> bool:
     copied = template.copies
     if copied is not None and (copied.engine, copied.name) == (key.engine, key.name):
         return not is_background_copy(template)
-    return get_volume_engine(template.driver) == key.engine and any(
+    return get_source_engine(template, key.name) == key.engine and any(
         matches_literal_parts(split_literal_text(source), key.name) for source in list_volume_sources(template)
     )
 

@@ -30,6 +30,7 @@ from swarmbus.kit.model.networking.network_rules import (
 from swarmbus.kit.model.problems import Problems, format_variable_name
 from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.states import DataPlane, EndpointMode, MountType, Protocol, PublishMode
+from swarmbus.kit.model.storage.app_directories import check_directory_label
 from swarmbus.kit.model.storage.local_volumes import check_pin_label
 from swarmbus.kit.model.storage.volume_copies import check_volume_copy_settings
 from swarmbus.kit.model.storage.volumes import GROUP
@@ -115,6 +116,7 @@ def find_service_errors(spec: specs.ServiceSpec, before: specs.ServiceSpec | Non
     _check_dependencies(problems, "depends_on", spec)
     check_scaling_settings(problems, spec, REPLICAS_MAX)
     check_status_command(problems, spec)
+    check_directory_label(problems, spec.task)
     check_lease_labels(problems, spec)
     check_slot_suffix(problems, spec)
     check_single_task_routing(problems, spec)

@@ -17,6 +17,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     SLOT_SUFFIX,
     find_local_volume_mounts,
     get_requested_pinning,
+    is_directory_mount,
 )
 from swarmbus.kit.model.syntax.scaling_syntax import TARGET_HINT, format_replica_range
 from swarmbus.kit.model.workloads.scaling import CPU, MEMORY, REQUEST_RATE, REQUESTS, list_target_services
@@ -154,6 +155,7 @@ def _check_canary_volumes(problems: Problems, path: str, spec: ServiceSpec, repl
         is_pinned = get_requested_pinning(mount)
         if is_pinned is None:  # These are the conditions under which the dispatcher pins a volume automatically.
             has_one_writer = SLOT in mount.source or replicas == 1
+            has_one_writer = has_one_writer and not is_directory_mount(spec.task, mount)
             is_pinned = has_one_writer and spec.update.order is not UpdateOrder.START_FIRST
         if is_pinned:
             problems.add(path, describe_canary_volume_conflict(mount.source), hint=CANARY_VOLUME_HINT)

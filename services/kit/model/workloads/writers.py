@@ -22,7 +22,13 @@ from swarmbus.kit.model.objects import SpecVersion
 from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec, get_argv, is_job
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.databases import guess_engine, recognize_database
-from swarmbus.kit.model.storage.local_volumes import DOCKER, get_requested_pinning, get_volume_engine, list_source_names
+from swarmbus.kit.model.storage.local_volumes import (
+    DOCKER,
+    get_requested_pinning,
+    get_volume_engine,
+    is_directory_mount,
+    list_source_names,
+)
 from swarmbus.kit.model.storage.mounted_data import locate_data
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
@@ -95,6 +101,8 @@ def identify_data(template: Template, mount: Mount) -> tuple[DataSource, ...]:
 
 def _identify_source(template: Template, mount: Mount) -> DataSource | None:
     if mount.type not in {MountType.VOLUME, MountType.BIND} or not mount.source or _UNIQUE_FIELD.search(mount.source):
+        return None
+    if is_directory_mount(template.task, mount):
         return None
     source = _SERVICE_NAME.sub(lambda _: template.annotations.name, mount.source)
     location, subpath = locate_data(source, mount.volume_driver_options), mount.subpath.strip("/")

@@ -75,6 +75,7 @@ def _format_details(app: AppInfo, release: str, now: float) -> Iterator[str]:
         ("Processes", _format_processes(app)),
         ("Jobs", ", ".join(each.name for each in app.processes if each.is_job)),
         ("Databases", ", ".join(app.databases)),
+        ("Data", ", ".join(app.data)),
         ("Maintenance", "on" if app.maintenance else "off"),
         ("Deployers", _format_deployers(app)),
         *(("Issue", each) for each in app.issues),

@@ -25,7 +25,7 @@ from swarmbus.features.releases.interface.attachments import (
     DatabaseSetup,
     KnownDatabase,
 )
-from swarmbus.kit.model.workloads.persistent_paths import is_covered
+from swarmbus.kit.model.storage.app_directories import is_covered
 
 ENGINE_NAMES: Final = {
     DatabaseKind.POSTGRES: "PostgreSQL",
@@ -97,9 +97,9 @@ def plan_databases(
             variables.update(need.variables)
         elif data:
             usage = f"keeps using {data}"
-            if state.has_unused_volume and not state.has_unsaved_data:
+            if state.has_unused_volume and not state.has_files:
                 usage = "has an unused volume, which may have its SQLite data"
-            if not state.has_worked or state.has_unsaved_data:
+            if not state.has_worked:
                 notes.append(f"{state.name} {usage}; to start over with {item.subject}{command}")
         elif need.is_optional and not any(name in required for name in list_address_variables(need)):
             notes.append(f"optional: {item.subject} ({need.source}){command}")
@@ -206,8 +206,8 @@ def _is_provided(need: DatabaseNeed, state: AppState, *, is_primary: bool, is_de
 
 def _describe_sqlite_data(sqlite_files: Sequence[str], state: AppState, *, is_new: bool) -> str:
     """Return the SQLite data that a new database would hide, or an empty string if there is none."""
-    if state.has_unsaved_data:
-        return "the SQLite file of its running task"
+    if state.has_files:
+        return "the SQLite file in its directory" if sqlite_files else "the files in its directory"
     if is_new and not state.has_volumes:
         return ""
     is_persistent = names_sqlite_file(state.persistent_paths) or any(

@@ -37,7 +37,7 @@ Load = Callable[[Mapping[str, str]], EffectiveSettings]
 def may_switch_database(state: AppState) -> bool:
     """Return whether a setup can create a database, and the application has no place for data that it would hide."""
     has_storage = state.has_volumes or state.has_mounts or state.persistent_paths
-    has_data = state.has_worked or state.has_unsaved_data or state.unsaved_files
+    has_data = state.has_worked or state.has_files
     return state.can_create_databases and not (has_storage or has_data)
 
 

@@ -27,18 +27,14 @@ class AppState(NamedTuple):
     """The database servers that run as ordinary services of its stack."""
     service_names: Collection[str] = ()
     has_stack_file: bool = False
-    is_native: bool = True
-    """Whether all of its processes are native ones that can write to their directory."""
     has_release_job: bool = False
     has_mounts: bool = False
     """Whether its stack file gives a process a volume or a directory of the host."""
     has_volumes: bool = False
     """Whether its processes have written to volumes, even before ``stack rm``."""
     persistent_paths: tuple[str, ...] = ()
-    unsaved_files: tuple[str, ...] = ()
-    """The entries of ``PERSISTENT_PATHS`` that would keep the SQLite files of its running tasks."""
-    has_unsaved_data: bool = False
-    """Whether a running task has a SQLite file outside its volumes, even one that no entry can keep."""
+    has_files: bool = False
+    """Whether its directory has data, which may be a SQLite database."""
     has_processes: bool = False
     has_worked: bool = False
     """Whether a deployed version may have had users. False until the first deployment succeeds."""
@@ -75,8 +71,6 @@ class SetupItem(NamedTuple):
     """Whether a manifest requests it for this deployment, so that it needs no acceptance."""
     warning: str = ""
     """A consequence that the user must know before accepting."""
-    is_urgent: bool = False
-    """Whether its remedy must come first, because any other one restarts the tasks, which deletes data."""
     fixes: tuple[Fixable, ...] = ()
     """The problems of a running application that its variables end."""
     has_placeholder: bool = False

@@ -25,9 +25,8 @@ from swarmbus.features.applications.detection.needs.model import AppNeeds, Migra
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
 from swarmbus.kit.model.text import format_names
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, RELEASE_COMMAND
+from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT
-from swarmbus.kit.model.workloads.persistent_paths import PATH_PATTERN, format_entry, is_covered
 
 FERNET: Final = "fernet"
 VARIABLES_MAX: Final = 100
@@ -61,7 +60,6 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
         *_plan_migration(
             needs.migration if databases.uses_server or files else None, state, has_own_data=databases.is_own
         ),
-        *_plan_files(files, () if state.has_stack_file else needs.data_paths, state),
         *_plan_unknown([need for need, item in planned if item is None and need.is_required], state),
     )
     notes = databases.notes if items or not state.has_worked else []
@@ -70,8 +68,7 @@ def plan_setup(needs: AppNeeds, manifest: AppManifest, state: AppState) -> Setup
     generated = [each.name for each in manifest.variables if each.is_generated and each.name in state.defaults]
     if generated and has_old_data and not state.has_processes:
         notes.append(f"warning: {_describe_lost_key(', '.join(generated))}")
-    notes += (f"warning: {each}" for each in needs.warnings if PERSISTENT_PATHS not in state.environment)
-    return SetupPlan(tuple(sorted(items, key=lambda each: not each.is_urgent)), tuple(notes))
+    return SetupPlan(items, tuple(notes))
 
 
 def limit_to_offered(needs: AppNeeds, offered: Collection[str]) -> AppNeeds:
@@ -86,17 +83,11 @@ def limit_to_offered(needs: AppNeeds, offered: Collection[str]) -> AppNeeds:
     )
 
 
-def list_offered(items: Sequence[SetupItem], *, can_keep_files: bool) -> tuple[str, ...]:
-    """Return the problems that a setup of these items fixes.
-
-    ``can_keep_files`` is set if a setup adds a volume for the SQLite files that it finds in running tasks.
-    """
+def list_offered(items: Sequence[SetupItem]) -> tuple[str, ...]:
+    """Return the problems that a setup of these items fixes."""
     offered = [*each.fixes for each in items]
     kinds = {each.database.need.kind for each in items if each.database}
     offered += (problem for kind, problem in FIXABLE_DATABASES.items() if kind in kinds)
-    # The command of a manual item precedes the setup, and its restart would delete the files.
-    if can_keep_files and items and all(each.is_automatic for each in items):
-        offered.append(Fixable.SQLITE)
     return tuple(dict.fromkeys(each.value for each in offered))
 
 
@@ -207,40 +198,3 @@ def _plan_migration(migration: Migration | None, state: AppState, *, has_own_dat
             warning = "this preview may use another deployment's database, which the migration would change"
             item = item._replace(values={}, warning=warning)
         yield item
-
-
-def _plan_files(sqlite_files: Sequence[str], volumes: Sequence[str], state: AppState) -> Iterator[SetupItem]:
-    """Yield the volume for the files that running tasks have, and for those that the application would create."""
-    stored = state.environment.get(PERSISTENT_PATHS)
-    # Only the tasks show where a container has its files, or whether a stack file's volume has them.
-    expected = () if state.has_mounts or not state.is_native else sqlite_files
-    valid = (format_entry(x, is_file=True) for x in expected if PATH_PATTERN.fullmatch(x) and _is_relative(x))
-    paths = [x for x in dict.fromkeys((*valid, *state.unsaved_files)) if not is_covered(x, state.persistent_paths)]
-    directories = [each for each in dict.fromkeys(volumes) if not is_covered(each, state.persistent_paths)]
-    paths = [*(each for each in paths if not is_covered(each, directories)), *directories]
-    if not paths or stored == "":
-        return
-    subject, reason = f"a volume for {', '.join(paths)}", "otherwise, each deployment loses the data"
-    values = {PERSISTENT_PATHS: ",".join((stored, *paths) if stored else paths)}
-    if directories:
-        reason = f"VOLUME in the Dockerfile; {reason}"
-    command = format_env_command(state.name, values)
-    if state.has_unused_volume:
-        reason = "its volume from an earlier deployment is unused until then"
-    is_urgent = state.has_unsaved_data or bool(state.unsaved_files)
-    if is_urgent or state.has_unused_volume or (directories and state.has_processes):
-        command += f" && swarmctl deploy --name {state.name}"
-    if state.unsaved_files or not state.has_stack_file:
-        yield SetupItem(subject, reason, command, values, is_urgent=is_urgent)
-        return
-    lines = (
-        "store the data under /data, and add these lines to the stack file:",
-        '  volumes: ["data:/data"]  # in each service that uses the data',
-        "  volumes: {data: {}}      # at the top level",
-        f"or, to keep the data where it is, run `{command}`",
-    )
-    yield SetupItem(subject, reason, "\n".join(lines), needs_deployment=True, is_urgent=state.has_unsaved_data)
-
-
-def _is_relative(path: str) -> bool:
-    return not {"", ".", ".."} & set(path.split("/"))

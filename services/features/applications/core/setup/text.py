@@ -30,8 +30,7 @@ def format_reminder(app: str, items: Sequence[SetupItem], commands: DeployComman
     has_placeholder = any(each.has_placeholder for each in manual)
     action = "replace each VALUE, and run" if has_placeholder else "to fix that, and the problems that it causes"
     lines.append(f"  hint: {action}:")
-    listed = [each for each in items if not each.is_automatic or (manual and each.is_urgent)]
-    lines += (f"    {line}" for each in listed for line in each.remedy.splitlines())
+    lines += (f"    {line}" for each in manual for line in each.remedy.splitlines())
     is_released = not any(each.needs_deployment for each in manual)
     if len(manual) < len(items):
         return [*lines, f"    {commands.with_setup}"]

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.applications.detection.command_tokens import list_command_lines
-from swarmbus.features.applications.detection.needs.data_paths import list_image_volumes
 from swarmbus.features.applications.detection.needs.dependencies import read_dependencies
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
 from swarmbus.features.applications.detection.needs.model import AppNeeds, Migration, VariableRole
@@ -44,7 +43,7 @@ _MIGRATION_TOOLS: Final = (
 """For each tool: its package, the path that shows that it is set up, and its command."""
 
 
-def detect_needs(directory: Path, processes: Mapping[str, str], *, is_image: bool = False) -> AppNeeds:
+def detect_needs(directory: Path, processes: Mapping[str, str]) -> AppNeeds:
     """Return an application's declared needs, given the command of each process. Its source code isn't read."""
     if processes and is_static_site(processes.values()):
         return AppNeeds()
@@ -68,9 +67,8 @@ def detect_needs(directory: Path, processes: Mapping[str, str], *, is_image: boo
         if tool in tools and any(root.glob(path)) and not migration:
             app = re.search(r"\b[a-z_][\w.]*:[a-z_]\w*", processes.get("web", "")) if tool == "flask-migrate" else None
             migration = Migration(prefix + (f"FLASK_APP={shlex.quote(app[0])} " if app else "") + command, path)
-    volumes, warnings = list_image_volumes(directory, is_image=is_image)
     kinds = tuple(each.kind for each in databases)
-    return AppNeeds(databases, tuple(variables), migration, (), tuple(warnings), kinds, tuple(volumes))
+    return AppNeeds(databases, tuple(variables), migration, (), kinds)
 
 
 def _list_databases(packages: Mapping[str, str], names: Sequence[str]) -> Iterator[DatabaseNeed]:

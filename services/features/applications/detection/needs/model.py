@@ -50,9 +50,5 @@ class AppNeeds(NamedTuple):
     """None if there is none, or if one of the application's commands already runs it."""
     sqlite_files: tuple[str, ...] = ()
     """The SQLite files that the application uses if it gets none of ``databases``, relative to its directory."""
-    warnings: tuple[str, ...] = ()
-    """The declared volumes that can't be kept."""
     remote_kinds: tuple[DatabaseKind, ...] = ()
     """The kinds of databases that the code may find on another computer if it gets no address."""
-    data_paths: tuple[str, ...] = ()
-    """The entries of ``PERSISTENT_PATHS`` for the volumes of its Dockerfile."""

@@ -27,7 +27,6 @@ from swarmbus.features.applications.detection.needs.detection import detect_need
 from swarmbus.features.applications.detection.needs.example_variables import read_example_settings
 from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.procfile import extract_shell_line
-from swarmbus.features.applications.workflows.data.written_files import fetch_files, list_entries, select_trusted
 from swarmbus.features.applications.workflows.derived_variables import list_outdated_items
 from swarmbus.features.applications.workflows.environment import check_variables
 from swarmbus.features.applications.workflows.source.django_settings import fetch_django_needs
@@ -54,9 +53,8 @@ from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges, is_app_process
+from swarmbus.kit.model.workloads.app_variables import VariableChanges, is_app_process
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, find_site
-from swarmbus.kit.model.workloads.persistent_paths import is_covered
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.context import Context
@@ -95,9 +93,6 @@ class SetupOffer:
         self._app = ""
         self._missing: Sequence[SetupItem] = ()
         self._closing_notes: Sequence[str] = ()
-        self._can_keep_files = False
-        self.keeps_new_files = False
-        """Whether the user's answer also covers the files that the new tasks write."""
         self._approved: Mapping[str, str] | None = None
         self._examples: Mapping[str, str] = {}
         self.planned_steps: tuple[ObjectDeployStep, ...] = ()
@@ -106,16 +101,7 @@ class SetupOffer:
     @property
     def offered(self) -> tuple[str, ...]:
         """The problems that the reminder's command fixes. There are none once the user has accepted the offer."""
-        return list_offered(self._missing, can_keep_files=self._can_keep_files)
-
-    def withdraw_paths(self, deployed: Sequence[str]) -> None:
-        """Stop offering a volume whose paths the release has already moved, together with a database."""
-
-        def is_provided(item: SetupItem) -> bool:
-            paths = (item.values.get(PERSISTENT_PATHS) or "").split(",")
-            return item.values.keys() == {PERSISTENT_PATHS} and all(is_covered(x.strip(), deployed) for x in paths)
-
-        self._missing = [each for each in self._missing if not is_provided(each)]
+        return list_offered(self._missing)
 
     def add_closing_notes(self, lines: Iterable[str]) -> None:
         self._closing_notes = (*self._closing_notes, *lines)
@@ -160,7 +146,6 @@ class SetupOffer:
             note(f"warning: cannot check what {self._app} needs: {error}")
             return False
         self._print_plan(note, plan)
-        self._can_keep_files = bool(app.programs) and stack.variables.environment.get(PERSISTENT_PATHS) != ""
         offered, is_accepted = [each for each in plan.items if each.is_automatic], self._is_accepted
         if not is_accepted and any(not each.is_declared for each in offered):
             manual = ", ".join(each.subject for each in plan.items if not each.is_automatic)
@@ -169,7 +154,6 @@ class SetupOffer:
                 note(f"{first}to set up {scope}, run `{self._commands.with_setup}`")
             elif self._ask is not None:
                 is_accepted = self._ask(f"{first}set up {scope} now? [y/N] ")
-        self.keeps_new_files = is_accepted and stack.variables.environment.get(PERSISTENT_PATHS) != ""
         chosen = [each for each in offered if is_accepted or each.is_declared]
         self._missing = () if is_accepted else plan.items  # If an accepted setup fails, its error has the remedy.
         if chosen and is_dry_run:
@@ -215,14 +199,9 @@ async def _plan(
     manifest = (await fetch_adoption(context, directory, file.name, existing)).manifest
     source = await asyncio.to_thread(_find_source, directory, file)
     is_image = not any(each.folder for each in file.builds.values())
-    needs = await asyncio.to_thread(detect_needs, source, commands, is_image=is_image)
-    # A finished job's file, such as that of a migration without its database, has no data that anyone can still use.
-    found = [each for each in await fetch_files(context, existing) if each.is_in_use]
-    defined = {each.annotations.name for each in processes}
-    trusted = [each for each in await select_trusted(context, found, existing) if each.files.service_name in defined]
-    unsaved = tuple(list_entries(trusted))
+    needs = await asyncio.to_thread(detect_needs, source, commands)
     if is_image and not (
-        any(needs) or unsaved or manifest.databases or manifest.needs or manifest.variables or stack.variables.values
+        any(needs) or manifest.databases or manifest.needs or manifest.variables or stack.variables.values
     ):
         return SetupPlan(), stack, 0
     base = AppState(
@@ -230,8 +209,6 @@ async def _plan(
         environment,
         defaults=app.defaults - stack.variables.environment.keys(),
         has_stack_file=not app.programs,
-        unsaved_files=unsaved,
-        has_unsaved_data=any(each.databases for each in found),
     )
     state = await fetch_app_state(context, file, stack, existing, base)
     outdated = await list_outdated_items(context, existing, stack.variables, state)
@@ -239,7 +216,7 @@ async def _plan(
     state = state._replace(environment={**state.environment, **updated})
     offered = await fetch_last_offer(context, file.name) if state.has_worked else ()
     if state.has_worked and not (offered or is_accepted):
-        needs = AppNeeds(warnings=needs.warnings, data_paths=needs.data_paths)
+        needs = AppNeeds()
     else:
         try:
             current = replace(stack.variables, values=stack.variables.values | updated)

@@ -14,7 +14,6 @@ from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
 from swarmbus.features.applications.detection.manifests.unsupported import warn_about_unsupported_manifests
 from swarmbus.features.applications.detection.procfile import PROCFILE, find_packages_process, render_stack_file
-from swarmbus.features.applications.workflows.data.persistent_paths import add_persistent_paths
 from swarmbus.features.applications.workflows.source.app_detection import (
     AppDefinition,
     detect_app_definition,
@@ -182,7 +181,7 @@ async def apply_app_manifest(
     for line in lines:
         context.output.print_to_stderr(line)
     mounted = {mount.target for each in file.services if is_app_process(each) for mount in each.task.container.mounts}
-    file = add_persistent_paths(file, [each for each in manifest.persistent_paths if each not in mounted])
+    file = replace(file, persistent_paths=tuple(each for each in manifest.persistent_paths if each not in mounted))
     return replace(file, services=tuple(with_manifest_label(each, label) for each in file.services))
 
 

@@ -13,19 +13,6 @@ from msgspec.structs import replace
 from swarmbus.features.applications.detection.procfile import collect_command_warnings
 from swarmbus.features.applications.detection.production_checks import warn_about_missing_services
 from swarmbus.features.applications.workflows.checks.migration_check import list_migration_warnings
-from swarmbus.features.applications.workflows.data.persistent_paths import (
-    add_persistent_paths,
-    apply_persistent_paths,
-    extend_persistent_paths,
-    store_persistent_paths,
-)
-from swarmbus.features.applications.workflows.data.restore import list_absent_files, restore_files
-from swarmbus.features.applications.workflows.data.written_files import (
-    fetch_files,
-    list_entries,
-    report_files,
-    select_trusted,
-)
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
 from swarmbus.features.applications.workflows.source.app_setup import LoadedApp, SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import (
@@ -43,6 +30,7 @@ from swarmbus.features.applications.workflows.source.app_stack_file import (
     find_stack_file,
     require_stack_name,
 )
+from swarmbus.features.applications.workflows.source.persistent_paths import apply_persistent_paths
 from swarmbus.features.applications.workflows.source.stack_files import default_stack_name, read_declared_name
 from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
 from swarmbus.features.releases.interface.deploying import (
@@ -68,8 +56,7 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, PROGRAM, is_app_process
-from swarmbus.kit.model.workloads.persistent_paths import list_persistent_paths
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_app_process
 from swarmbus.kit.runtime.text_files import reading_only_from
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import check_stack_name, guess_stack_name, list_stack_services
@@ -285,39 +272,9 @@ async def deploy_app(
         file, settings = await load_app_directory(
             deployment.context, directory, deployment.options, offer, files, checkout=checkout
         )
-        absent = await list_absent_files(deployment.context, file.name) if offer.keeps_new_files else []
-        deployment.reports_task_data = not offer.keeps_new_files
         plan = await deployment.run(file, settings)
-        if offer.keeps_new_files and deployment.options.wait:
-            plan = await _keep_new_files(deployment, file, settings, absent) or plan
-        offer.withdraw_paths([*list_persistent_paths(x.spec) for x in plan.steps if x.spec])
     if deployment.options.wait and deployment.is_complete:
         offer.add_closing_notes(await list_migration_warnings(deployment.context, file.name, settings.hint_scope))
-    return plan
-
-
-async def _keep_new_files(
-    deployment: Deployment, file: StackFile, settings: SourceDeploySettings, absent: Sequence[str]
-) -> DeploymentPlan | None:
-    """Deploy again with a volume for any files that the new tasks have written, and restore ``absent``."""
-    context, options, plan = deployment.context, deployment.options, None
-    existing = await list_stack_services(context, file.name)
-    found = await select_trusted(context, [x for x in await fetch_files(context, existing) if x.is_current], existing)
-    # A server can fail only because it lacks the database that the release job has migrated.
-    is_useful = deployment.is_complete or any(each.is_from_job and each.databases for each in found)
-    if is_useful and await store_persistent_paths(context, file.name, entries := list_entries(found)):
-        context.output.print_to_stderr(f"deploying {file.name} again, with a volume for the files that it wrote")
-        services = (extend_persistent_paths(file.name, x, entries) if is_app_process(x) else x for x in file.services)
-        used = {name: value for name, value in file.used_variables.items() if name != PERSISTENT_PATHS}
-        file = add_persistent_paths(replace(file, services=tuple(services), used_variables=used), entries)
-        deployment.options = replace(options, follows=None, no_cache=False)
-        plan = await deployment.run(file, settings)
-    if absent and deployment.is_complete:
-        try:
-            await restore_files(context, file.name, absent)
-        except (FailedPrecondition, NotFound) as error:
-            context.output.print_to_stderr(f"warning: {error}")
-    await report_files(context, file.name)
     return plan
 
 

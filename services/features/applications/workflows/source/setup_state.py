@@ -25,13 +25,13 @@ from swarmbus.kit.model.spec_edits import replace_ports
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.databases import recognize_database
-from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_key, is_app_directory
 from swarmbus.kit.model.text import bracket_host
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.chosen_port import find_site, with_chosen_port
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.context import Context
-from swarmbus.operations.local_volumes import list_local_volumes
+from swarmbus.operations.local_volumes import list_visible_volumes
 from swarmbus.operations.reachability import find_public_hosts
 from swarmbus.spec.stack.file import StackFile
 
@@ -56,18 +56,23 @@ async def fetch_app_state(
     others = [each for each in (*file.services, *stack.specs.values()) if not is_app_process(each)]
     engines = {found.engine for each in (*others, *processes) if (found := recognize_database(each.task))}
     uses = [*each.task.container.secrets for each in processes]
+    volumes = [
+        get_volume_key(x.held) for x in await list_visible_volumes(context.client) if x.name.startswith(f"{file.name}_")
+    ]
+    has_worked = bool(deployed) and not await has_only_failed(context, file.name)
     state = base._replace(
         secrets={name for use in uses for name in (use.target.name, use.secret_name.removeprefix(f"{file.name}_"))},
         databases=() if provider is None else await provider.list_databases(context, file, stack),
         servers={kind for kind, name in ENGINE_NAMES.items() if name in engines},
         service_names={*stack.specs, *(each.annotations.name for each in file.services)},
-        is_native=all(x.task.driver == "process" and not x.task.container.read_only for x in processes),
         has_release_job=any(map(is_unscheduled_job, processes)),
         has_mounts=base.has_stack_file and not file.persistent_paths and any(map(_has_data_mount, processes)),
-        has_volumes=any(_has_data_mount(each.spec) for each in deployed) or await _has_unused_volume(context, file),
+        has_volumes=any(_has_data_mount(each.spec) for each in deployed) or await _has_unused_volume(context, volumes),
         persistent_paths=file.persistent_paths,
         has_processes=bool(deployed),
-        has_worked=bool(deployed) and not await has_only_failed(context, file.name),
+        has_worked=has_worked,
+        # After a failed first deployment, the directory has only the files of a migration that lacked its database.
+        has_files=(has_worked or not deployed) and any(map(is_app_directory, volumes)),
         is_preview=stack.is_preview,
         can_create_databases=provider is not None,
     )
@@ -87,13 +92,8 @@ def _has_data_mount(spec: ServiceSpec) -> bool:
     return any(each.type is not MountType.TMPFS and not each.read_only for each in spec.task.container.mounts)
 
 
-async def _has_unused_volume(context: Context, file: StackFile) -> bool:
+async def _has_unused_volume(context: Context, own: Sequence[VolumeKey]) -> bool:
     """Return whether the stack has a volume that no service mounts, as it does after ``stack rm``."""
-    try:
-        keys = {get_volume_key(each.held) for each in await list_local_volumes(context.client)}
-    except PermissionDenied:
-        return False
-    own = [each for each in keys if each.name.startswith(f"{file.name}_")]
     tasks = [each.spec.task for each in await context.client.services.list()] if own else []
     # A database's volumes are `APP_db-TOKEN_data`, and belong to its services.
     return any(not any(can_mount_volume(task, key) for task in tasks) for key in own)

@@ -27,14 +27,10 @@ from swarmbus.features.releases.records import (
     check_is_latest,
     pack_plan,
 )
+from swarmbus.features.releases.workflows.deploying.app_files import check_app_files
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
 from swarmbus.features.releases.workflows.deploying.repeated_notices import hash_notice, select_new_notices
-from swarmbus.features.releases.workflows.deploying.task_data_part import (
-    TaskDataPart,
-    list_stopped_processes,
-    protect_task_data,
-)
 from swarmbus.features.releases.workflows.planning import apply
 from swarmbus.features.releases.workflows.planning.access import hash_inputs
 from swarmbus.features.releases.workflows.planning.build import (
@@ -62,7 +58,6 @@ from swarmbus.features.releases.workflows.stack.build_history import collect_bui
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.versions import parse_tag_version
 from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
@@ -155,7 +150,6 @@ class Deployment:
         """The number of the release, or 0 if the cluster didn't record it."""
         self.is_skipped = False
         """Whether a rollback started no release, because that could have undone another deployment."""
-        self.reports_task_data = True
         self._reachability = Reachability(context, {})
 
     @property
@@ -173,7 +167,7 @@ class Deployment:
         context.output.on_interrupt = "interrupted: no service was changed"
         file, end, planner = await prepare_deployment(context, file, self.options)
         await check_may_upload(context, file)
-        await warn_about_files(context, file.builds, is_app=app is not None)
+        await warn_about_files(context, file.builds)
         await self.check_is_current(file.name)
         earlier = await list_stack_services(context, file.name, with_retained=True)  # Databases are retained.
         existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
@@ -197,6 +191,7 @@ class Deployment:
         file = replace(file, services=services)
         if file.builds or app is not None:
             plan = await planner.refresh_plan(plan, file, exclusive=app is not None)
+        await check_app_files(context, plan.steps, may_drop=self.options.drops_settings)
         for remark in plan.remarks:
             note(f"warning: {remark}")
         # If the stack's expiry time changed, refresh the plan. The stack may have expired already, in which case the
@@ -207,7 +202,6 @@ class Deployment:
             await provider.apply()
             plan = await apply.with_provided_ids(context, plan)
         await self.check_is_current(file.name)
-        plan = await protect_deployment(context, plan, self.options)
         before, plan = plan, await apply.apply_stack_resources(context, file, plan)
         await self._report_warnings(plan)
         plan = await apply.with_failed_jobs(context, plan)
@@ -235,8 +229,6 @@ class Deployment:
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
         await self._start(release, pack_builds(file, programs, logs))
-        if app is not None or list_stopped_processes(release):
-            await self._report_task_data(file.name)
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
         if end is None and not release.backups:
             await print_deployment_notices(context, file.name, earlier)
@@ -282,15 +274,8 @@ class Deployment:
 
     async def release(self, plan: ReleasePlan) -> bool:
         """Start a release with this deployment's options, and wait for it. Return whether all steps were applied."""
-        is_applied = await self._start(await protect_task_data(self.context, plan, self.options))
-        if list_stopped_processes(plan):
-            await self._report_task_data(plan.stack)
-        return is_applied
-
-    async def _report_task_data(self, stack: str) -> None:
-        for part in load_parts(TaskDataPart) if self.options.wait and self.reports_task_data else ():
-            with suppress(SwarmError):
-                await part.report_after_release(self.context, stack)
+        await check_app_files(self.context, plan.steps, may_drop=self.options.drops_settings)
+        return await self._start(plan)
 
     async def _start(self, plan: ReleasePlan, builds: Sequence[BuildRecord] = ()) -> bool:
         context, plan = self.context, await self._with_check_path(self._with_options(plan))
@@ -456,17 +441,6 @@ class Deployment:
 def to_release_steps(steps: Iterable[ServiceStep]) -> tuple[ReleaseStep, ...]:
     shared = set(ReleaseStep.__struct_fields__) - {"needs"}
     return tuple(ReleaseStep(needs=step.after, **{name: getattr(step, name) for name in shared}) for step in steps)
-
-
-async def protect_deployment(
-    context: Context, plan: DeploymentPlan, options: DeployOptions, *, is_dry_run: bool = False
-) -> DeploymentPlan:
-    """Apply ``protect_task_data`` to a plan. This precedes its rotations, which already replace tasks."""
-    rotated = tuple(each.name for each in plan.payloads if each.verb == "rotate")
-    release = ReleasePlan(stack=plan.stack, source="", steps=to_release_steps(plan.steps), rotated=rotated)
-    release = await protect_task_data(context, release, options, is_dry_run=is_dry_run)
-    steps = (replace(x, old=new.old, spec=new.spec) for x, new in zip(plan.steps, release.steps, strict=True))
-    return replace(plan, steps=tuple(steps))
 
 
 async def _find_rollback_targets(

@@ -29,7 +29,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     parse_record_revision,
 )
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
-from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.variables_record import AppVariables, apply_changes, fetch_variables, update_variables
 
@@ -37,10 +37,6 @@ DATA_LABEL: Final = "swarmctl.data"
 """The label of a retained record. It lists the starts of the names of the volumes that the removed services had."""
 _ELSEWHERE: Final = "/"
 """Stands for data whose removal the cluster can't detect, such as a host directory."""
-_UNTIL: Final = re.compile(r"@([0-9]{1,12})")
-"""The entry for the files that nodes keep, with the Unix time by which they are deleted."""
-_KEPT_FILES_S: Final = 7 * 86400 + 3600
-"""The time for which nodes keep a task's files, and an hour for the task to stop."""
 _DATABASE_URL: Final = re.compile(r"(?:postgres|mysql|mariadb|mongodb|redis)[\w+]*://")
 
 
@@ -85,18 +81,16 @@ def _list_data(services: Sequence[Service], stored: AppVariables) -> Iterator[st
 
 
 async def _find_record(context: Context, app: str) -> tuple[Config | None, list[str]]:
-    """Return the newest record, and the unexpired entries of its ``DATA_LABEL``."""
+    """Return the newest record, and the entries of its ``DATA_LABEL``."""
     configs = await context.client.configs.list(Filters(labels={STACK_LABEL: app}), bare=True)
     records = (each for each in configs if parse_record_revision(each.spec.annotations) and not each.superseded_by)
     record = max(records, key=lambda each: parse_record_revision(each.spec.annotations), default=None)
-    entries = [] if record is None else record.spec.annotations.labels.get(DATA_LABEL, "").split()
-    now = await fetch_cluster_time(context) if entries else 0.0
-    return record, [each for each in entries if not (until := _UNTIL.fullmatch(each)) or now < int(until[1])]
+    return record, [] if record is None else record.spec.annotations.labels.get(DATA_LABEL, "").split()
 
 
 async def _has_unused_data(context: Context, app: str) -> bool:
     _, known = await _find_record(context, app)
-    if _ELSEWHERE in known or any(map(_UNTIL.fullmatch, known)):
+    if _ELSEWHERE in known:
         return True
     with suppress(PermissionDenied):
         volumes = await list_local_volumes(context.client)
@@ -109,13 +103,11 @@ def _without_attachments(stored: AppVariables) -> AppVariables:
     return apply_changes(stored, VariableChanges(values=dict.fromkeys(entries)))
 
 
-async def retain_variables(context: Context, app: str, services: Sequence[Service], *, has_files: bool) -> None:
+async def retain_variables(context: Context, app: str, services: Sequence[Service]) -> None:
     """Record the data of the removed services, and report the variables. Detach the databases, to allow ``db rm``."""
     note, is_admin = context.output.print_to_stderr, await context.is_admin()
     try:
         _, known = await _find_record(context, app)
-        if has_files:
-            known.append(f"@{int(await fetch_cluster_time(context)) + _KEPT_FILES_S}")
         stored, _ = await update_variables(context.client, app, _without_attachments, is_admin=is_admin)
         (record, _), data = await _find_record(context, app), sorted({*known, *_list_data(services, stored)})
         if record is None:

@@ -8,20 +8,16 @@ from msgspec.structs import replace
 
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep, Sharing, find_current_release
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.task_data_part import TaskDataPart
 from swarmbus.features.releases.workflows.stack.last_applied import (
     compute_fingerprint,
     get_stored_fingerprint,
     with_fingerprint,
 )
-from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.operations.variables_record import fetch_variables
 
 
 async def release_sharing(
@@ -32,7 +28,6 @@ async def release_sharing(
     jobs = tuple(_build_step(each, spec) for each, spec in planned if is_unscheduled_job(spec))
     lasting = [(each, spec) for each, spec in planned if not is_unscheduled_job(spec)]
     replaced = [each for each, spec in lasting if spec != each.spec]
-    await _check_no_pending_paths(deployment, stack, replaced)
     for each in replaced:
         if each.spec.endpoint.ports and each.spec.update.order is UpdateOrder.STOP_FIRST:
             context.output.print_to_stderr(
@@ -59,14 +54,3 @@ def _build_step(service: Service, spec: ServiceSpec) -> ReleaseStep:
         spec = with_fingerprint(spec, compute_fingerprint(spec))
     verb = PlanAction.LEAVE if spec == old else PlanAction.UPDATE
     return ReleaseStep(verb=verb, name=service.name, spec=spec, service_id=service.id, old=old)
-
-
-async def _check_no_pending_paths(deployment: Deployment, stack: str, replaced: Sequence[Service]) -> None:
-    context, processes = deployment.context, [each for each in replaced if is_app_process(each.spec)]
-    variables = await fetch_variables(context.client, stack)
-    for part in load_parts(TaskDataPart):
-        if pending := await part.list_pending_paths(context, variables, processes):
-            raise FailedPrecondition(
-                f"cannot share {stack}, because a restart would delete the data in {', '.join(pending)}: run "
-                "`swarmctl deploy` first"
-            )

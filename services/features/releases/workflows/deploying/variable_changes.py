@@ -17,11 +17,7 @@ from msgspec.structs import replace
 from swarmbus.features.releases import records
 from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.task_data_part import (
-    TaskDataPart,
-)
 from swarmbus.kit.errors import Conflict, NotFound, SwarmError
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.attachments import describe_entry
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.paused_activities import is_rehearsal
@@ -29,7 +25,6 @@ from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_variables import (
-    PERSISTENT_PATHS,
     Changes,
     is_app_process,
 )
@@ -37,15 +32,13 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.operations import variables_record
 from swarmbus.operations.context import Context
-from swarmbus.operations.stacks import list_app_processes, list_stack_services
+from swarmbus.operations.stacks import list_stack_services
 
 SpecPlanner = Callable[[variables_record.AppVariables], Awaitable[Sequence[tuple[Service, ServiceSpec]]]]
 """Returns the services that a release covers, each with the spec that it has with these variables."""
 
 
-async def _can_release(
-    context: Context, app: str, variables: variables_record.AppVariables, has_only_jobs: Callable[[], Awaitable[bool]]
-) -> bool:
+async def _can_release(context: Context, app: str, has_only_jobs: Callable[[], Awaitable[bool]]) -> bool:
     """Return whether a release can apply the variables before the next deployment. Otherwise, print the reason."""
     note = context.output.print_to_stderr
     if missing := await _list_uncreated(context, app):
@@ -56,13 +49,7 @@ async def _can_release(
             )
             return False
         note(f"warning: the last deployment failed before it created {', '.join(missing)}; run `swarmctl deploy` again")
-    processes, parts = await list_app_processes(context, app), load_parts(TaskDataPart)
-    if pending := [path for part in parts for path in await part.list_pending_paths(context, variables, processes)]:
-        note(
-            "the change takes effect at the next `swarmctl deploy`, because a restart now would delete the data in "
-            f"{', '.join(pending)}"
-        )
-    return not pending
+    return True
 
 
 async def predict_release(
@@ -73,7 +60,7 @@ async def predict_release(
     async def has_only_jobs() -> bool:
         return all(is_unscheduled_job(each.spec) for each in processes)
 
-    if not await _can_release(context, app, variables, has_only_jobs):
+    if not await _can_release(context, app, has_only_jobs):
         return ()
     return await _plan_steps(context, [(x, variables_record.add_variables(x.spec, variables)) for x in processes])
 
@@ -96,7 +83,7 @@ async def release_changes(
     async def has_only_jobs() -> bool:
         return all(is_unscheduled_job(each.spec) for each, _ in await plan_specs(old))
 
-    if not await _can_release(context, app, await variables_record.fetch_variables(context.client, app), has_only_jobs):
+    if not await _can_release(context, app, has_only_jobs):
         return False
     previous = variables_record.invert_changes(old, changes, is_admin=is_admin)
     release = records.ReleasePlan(stack=app, source=source, is_app=True, previous_variables=previous)
@@ -149,11 +136,7 @@ async def _update_processes(
         if deployment.failures:
             return
         current = await variables_record.fetch_variables(context.client, app)
-        # The release itself adds the paths of a database that it moves.
-        ignored = {PERSISTENT_PATHS: ""}
-        if {**current.values, **ignored} == {**variables.values, **ignored} or await _is_deploying(
-            context, app, after=last
-        ):
+        if current.values == variables.values or await _is_deploying(context, app, after=last):
             _check_stored(app, current, changes)
             return
     raise Conflict(f"the variables of {app} were modified concurrently")

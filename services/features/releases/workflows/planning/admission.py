@@ -33,6 +33,7 @@ from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.storage.app_directories import is_directory_name
 from swarmbus.kit.model.validation.planned_writes import name_rejected_object
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
 from swarmbus.kit.model.workloads.persistent_paths import build_mount
@@ -102,7 +103,8 @@ async def _distrust_persistent_volumes(
     if not (unknown := {each.name for each in volumes if not each.is_known}):
         return volumes
     mounts = (*step.spec.task.container.mounts for step in plan.steps if step.spec)
-    names = unknown & {build_mount(plan.stack, directory).source for each in mounts for directory in ("", each.target)}
+    names = unknown & {build_mount(plan.stack, each.target).source for each in mounts}
+    names.update(filter(is_directory_name, unknown))
     if names:
         names &= {each.name for each in await list_local_volumes(client)}
     return [replace(each, is_known=True) if each.name in names else each for each in volumes]

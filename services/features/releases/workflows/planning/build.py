@@ -157,7 +157,7 @@ class SourceBuildsPart(FeaturePart, frozen=True, kw_only=True):
 
     MODULE: ClassVar[str] = "source_builds"
 
-    warn_about_files: Callable[[Context, Mapping[str, ImageBuildOptions], bool], Awaitable[None]]
+    warn_about_files: Callable[[Context, Mapping[str, ImageBuildOptions]], Awaitable[None]]
     package_directory: Callable[[Context, SourceBuild], AbstractAsyncContextManager[PackagedApp]]
     build_dockerfile: Callable[
         [Context, DockerfileBuild, Callable[[DockerfileBuild], Awaitable[push.PushedImage]]],
@@ -168,11 +168,11 @@ class SourceBuildsPart(FeaturePart, frozen=True, kw_only=True):
     """Returns a digest of a build's inputs, or an empty string if they are unknown. Runs none of the source's code."""
 
 
-async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], *, is_app: bool) -> None:
+async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions]) -> None:
     """Warn about the files of source directories that aren't uploaded, or whose changes won't persist."""
     if any(each.folder is not None for each in builds.values()):
         (part,) = load_parts(SourceBuildsPart)
-        await part.warn_about_files(context, builds, is_app)
+        await part.warn_about_files(context, builds)
 
 
 async def check_may_upload(context: Context, file: StackFile) -> None:

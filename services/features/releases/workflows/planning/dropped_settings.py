@@ -17,7 +17,7 @@ from swarmbus.kit.model.scaling_specs import ScaleTarget
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.scaling_syntax import format_target_value
-from swarmbus.kit.model.workloads.persistent_paths import list_dropped_paths, list_persistent_paths
+from swarmbus.kit.model.workloads.persistent_paths import list_volume_paths
 from swarmbus.kit.model.workloads.scaling import get_percentage_base
 from swarmbus.operations.context import Context
 
@@ -39,7 +39,7 @@ async def check_dropped_settings(context: Context, steps: Sequence[ServiceStep],
         await confirm("; it ".join(lost), needs_option=True, remedy="change that in the stack file, add suitable nodes")
     for step in steps:
         if step.old and step.spec:
-            if paths := list_dropped_paths(list_persistent_paths(step.old), list_persistent_paths(step.spec)):
+            if paths := sorted({*list_volume_paths(step.old)} - {*list_volume_paths(step.spec)}):
                 change = f"keeps {step.name} from seeing its data in {', '.join(paths)}, which stays on its volume"
                 remedy = "run `swarmctl deploy` in the application's directory, which applies PERSISTENT_PATHS"
                 await confirm(change, needs_option=True, remedy=remedy)

@@ -50,6 +50,7 @@ from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
+from swarmbus.kit.model.workloads.persistent_paths import add_missing_directories
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
 from swarmbus.kit.model.workloads.scaling_text import describe_canary_plan
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_default_timings
@@ -223,6 +224,7 @@ def plan_services(
     Raises FailedPrecondition if a service's mode would change.
     """
     left = {service.name: service for service in existing}
+    specs = add_missing_directories(list(specs), [each.spec for each in left.values()])
     steps = [_plan_service_step(spec, left.pop(spec.annotations.name, None), by_default, promoted) for spec in specs]
     if prune:
         steps += [

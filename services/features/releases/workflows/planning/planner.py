@@ -7,7 +7,7 @@ The digests of built images and the IDs of new objects aren't known at planning 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -60,6 +60,8 @@ from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VARIABLES_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, with_chosen_port
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.model.workloads.persistent_paths import name_directories, with_directory
 from swarmbus.kit.model.workloads.service_size import is_same_size
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.admin_only import check_login_services, fetch_admin_only
@@ -215,6 +217,16 @@ class DeploymentPlanner:
             return await self.build_plan(file)
         return plan if updated == plan else await self._order_and_check(updated, file)
 
+    def _name_directories(self, file: StackFile, processes: Container[str]) -> dict[str, str]:
+        """Return the directory of each service that runs an application or an uploaded directory."""
+        builds = {
+            name: (replace(build, image=""), is_confined(spec.task))
+            for spec in file.services
+            if (build := file.builds.get(name := spec.annotations.name))
+            if build.folder or is_app_process(spec) or name in processes
+        }
+        return name_directories(file.name, builds, self.snapshot.service_specs.values())
+
     def _plan_services(self, file: StackFile, specs: Iterable[ServiceSpec], *, prune: bool) -> tuple[ServiceStep, ...]:
         ids = {key: each.id for key, each in select_current_versions(self.snapshot.payloads).items()}
         # `stack deploy` doesn't label a service as a process, but keeps the label from an earlier `deploy`.
@@ -235,6 +247,8 @@ class DeploymentPlanner:
             for spec in resolve_service_references(specs, ids, self.snapshot.networks)
         )
         promoted = admin_only.find_promoted(file.services, self.snapshot.service_specs)
+        names = self._name_directories(file, processes)
+        wanted = (with_directory(each, names.get(each.annotations.name, "")) for each in wanted)
         routed = add_settings(list(wanted), variables, admin_only)
         return plan_services(routed, self.snapshot.services, prune=prune, by_default=file.by_default, promoted=promoted)
 

@@ -16,9 +16,6 @@ from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.features.releases.core.rollout.rollback import may_have_converted_data
 from swarmbus.features.releases.core.steps import resolve_secret_and_config_ids
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, to_release_steps
-from swarmbus.features.releases.workflows.deploying.task_data_part import (
-    protect_task_data,
-)
 from swarmbus.features.releases.workflows.planning.admission import admit_plan
 from swarmbus.features.releases.workflows.planning.dropped_settings import check_dropped_settings
 from swarmbus.features.releases.workflows.planning.handovers import fetch_volume_notices
@@ -117,7 +114,6 @@ async def roll_back_stack(
         is_rollback=True,
     )
     if is_dry_run:
-        await protect_task_data(context, release, deployment.options, is_dry_run=True)
         await _warn_about_author(context, stack, number)
     else:
         await deployment.release(release)

@@ -25,8 +25,9 @@ from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.kit.model.attachment_keys import is_variable_key, parse_request_key
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.admin_only import AdminOnly
-from swarmbus.kit.model.workloads.app_variables import PERSISTENT_PATHS, VariableChanges
-from swarmbus.kit.model.workloads.persistent_paths import list_dropped_paths, list_persistent_paths
+from swarmbus.kit.model.storage.app_directories import PERSISTENT_PATHS, get_entry_path
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
+from swarmbus.kit.model.workloads.persistent_paths import list_volume_paths
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
 from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, describe_routing_entry, parse_settings
@@ -63,9 +64,8 @@ class _EarlierSettings:
     def list_entries(self) -> list[str]:
         """Return the keys of the record to restore. Paths whose data is already on a volume stay persistent."""
         keys = {key for key, _ in self._variables.values.items() ^ self._current.values.items()}
-        used = {path for each in self._processes for path in list_persistent_paths(each.spec)}
-        paths = [each.strip() for each in self._variables.values.get(PERSISTENT_PATHS, "").split(",") if each.strip()]
-        if list_dropped_paths(used, paths):
+        used = {path for each in self._processes for path in list_volume_paths(each.spec)}
+        if used - {get_entry_path(x.strip()) for x in self._variables.values.get(PERSISTENT_PATHS, "").split(",")}:
             keys.discard(PERSISTENT_PATHS)
         return sorted(keys - {MAINTENANCE_KEY})
 

@@ -15,10 +15,12 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
+from swarmbus.kit.model.previous_release.linked_paths import MOVE_LABEL
 from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
+from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, without_app_variables
 from swarmbus.kit.model.workloads.service_size import (
@@ -28,7 +30,6 @@ from swarmbus.kit.model.workloads.service_size import (
     with_declared_size,
     with_size_of,
 )
-from swarmbus.kit.model.workloads.written_files import MOVE_LABEL
 
 _INTERNAL_LABELS: Final = frozenset({DEPLOYED_LABEL, PROGRAM, *VERSION_LABELS})
 """Labels that deployments set for their own bookkeeping."""
@@ -85,7 +86,7 @@ def file_settable_spec(spec: ServiceSpec) -> ServiceSpec:
     container = replace(
         container,
         registry_auth="",
-        labels={name: value for name, value in container.labels.items() if name != MOVE_LABEL},
+        labels={name: value for name, value in container.labels.items() if name not in {MOVE_LABEL, DIRECTORY_LABEL}},
         secrets=tuple(replace(each, secret_id=SecretId("")) for each in container.secrets),
         configs=tuple(replace(each, config_id=ConfigId("")) for each in container.configs),
     )

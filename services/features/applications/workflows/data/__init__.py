@@ -1,1 +1,0 @@
-"""Protects the files that an application writes outside its volumes."""
