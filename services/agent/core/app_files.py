@@ -31,6 +31,7 @@ LOGS: Final = ("*.log", "*.log.*", "log/*.log*", "logs/*.log*", "nohup.out")
 PID_FILES: Final = ("*.pid", "tmp/*.pid", "tmp/pids/*")
 DISPOSABLE: Final = (*CACHES, *LOGS, *PID_FILES, "*.tmp", "tmp/*.tmp", "/tmp/")  # noqa: S108 - a pattern for containers
 """The manual has the same list. It lacks all of ``tmp/``, because frameworks keep databases and uploads there."""
+_EXACT: Final = 1 << 16
 _BUILT_IN: Final = re.compile(
     "|".join(
         glob.translate(x, recursive=True, include_hidden=True)
@@ -61,7 +62,7 @@ class Index(Struct, frozen=True):
 
 
 class PathRules:
-    """Matches paths against the built-in and the declared patterns."""
+    """Matches paths against the built-in and the declared patterns. Of two declared ones, the deeper match decides."""
 
     def __init__(
         self,
@@ -91,11 +92,12 @@ class PathRules:
         """Return whether a file, or all of a directory, isn't data. Docker creates an empty file for a mount point."""
         name = f"{name.rstrip('/')}/" if is_directory else name
         names = self._list_names(name)
-        if is_directory and any(each.startswith(names) for each in self._persistent):
+        if is_directory and any(_may_match_inside(pattern, each) for pattern in self._persistent for each in names):
             return False
-        if _matches(self._disposable, names) or (is_empty and name in self._mount_points):
-            return not self.is_kept(name)
-        return any(map(_BUILT_IN.match, names)) and not _matches(self._persistent, names)
+        if depth := _match(self._persistent, names):
+            return _match(self._disposable, names) > depth
+        is_mount_point = is_empty and name in self._mount_points
+        return is_mount_point or bool(_match(self._disposable, names)) or any(map(_BUILT_IN.match, names))
 
     def _list_names(self, name: str) -> tuple[str, ...]:
         short = name.removeprefix(f"{self._member}/") if self._member else name
@@ -107,7 +109,7 @@ class PathRules:
 
     def is_kept(self, name: str) -> bool:
         """Return whether the application's version of a file wins. The name of its directory doesn't decide that."""
-        return _matches(self._persistent, self._list_names(name), is_exact=True)
+        return _match(self._persistent, self._list_names(name)) == _EXACT
 
 
 def list_mount_points(container: ContainerSpec) -> list[str]:
@@ -116,15 +118,21 @@ def list_mount_points(container: ContainerSpec) -> list[str]:
     return [*(each.target for each in container.mounts), *(posixpath.join("/", each) for each in files)]
 
 
-def _matches(patterns: Iterable[str], names: Iterable[str], *, is_exact: bool = False) -> bool:
-    """Return whether a pattern matches one of the names, or else a directory above one."""
+def _match(patterns: Iterable[str], names: Iterable[str]) -> int:
+    """Return 0 unless a pattern matches a name or a directory above it. A deeper match has a greater result."""
+    best = 0
     for pattern, name in product(patterns, names):
         wanted, parts = pattern.removeprefix("**/").split("/"), name.rstrip("/").split("/")
         last = len(parts) - len(wanted)
         for start in range((last if pattern.startswith("**/") else min(last, 0)) + 1):
-            if (start == last or not is_exact) and all(map(matches_wildcards, wanted, parts[start:], strict=False)):
-                return True
-    return False
+            if all(map(matches_wildcards, wanted, parts[start:], strict=False)):
+                best = max(best, _EXACT - (last - start))
+    return best
+
+
+def _may_match_inside(pattern: str, directory: str) -> bool:
+    wanted, parts = pattern.split("/"), directory.rstrip("/").split("/")
+    return wanted[0] == "**" or (len(wanted) > len(parts) and all(map(matches_wildcards, wanted, parts, strict=False)))
 
 
 class CheckoutPlan(NamedTuple):
@@ -165,7 +173,7 @@ def plan_checkout(old: Index, new: Index, found: Mapping[str, str], rules: PathR
         if not skipped.isdisjoint(iter_parents(path)):
             continue
         name, entry = rules.get_name(path), new.files.get(path)
-        is_directory = content.startswith(DIRECTORY)
+        is_directory = (content or (entry.content if entry else "")).startswith(DIRECTORY)
         is_disposable = "/" in path and rules.is_disposable(name, is_directory=is_directory)
         is_unchanged = not content or content in list_known_contents(old, path)
         if is_directory and is_disposable:

@@ -489,6 +489,9 @@ class SupportsAppDirectory(Protocol):
     by their path, which ends with a slash for a directory.
     """
 
+    async def fetch_app(self, image: str) -> None:
+        """Download an image, so that ``export_app`` is quick."""
+
     async def export_app(self, image: str, checkout: Path, roots: Mapping[str, str]) -> None:
         """Write an image's files to an empty checkout. A container's checkout also keeps the earlier ``roots``."""
 

@@ -84,13 +84,13 @@ class ExecRelay:
             )
 
     async def _relay_session(self, request: ExecRequest) -> int | None:
+        if isinstance(act := request.act, messages.RunCommand) and act.argv[:-1] == CHECK_COMMAND:
+            await self._check_release(request, act.argv[-1])
+            return 0
         controller = await self._get_running_task_controller(request)
         if isinstance(request.act, messages.Measure):
             await self._stream_task_stats(request, controller, request.act.interval_s)
             return None
-        if isinstance(act := request.act, messages.RunCommand) and act.argv[:-1] == CHECK_COMMAND:
-            await self._check_release(request, act.argv[-1])
-            return 0
         session = await open_exec_session(controller, request.act, self._node_addr)
         try:
             async with TaskOwner("conversation") as owner:
@@ -111,7 +111,9 @@ class ExecRelay:
             check = msgspec.json.decode(release, type=ReleaseCheck)
         except msgspec.DecodeError as error:
             raise api.Failed(f"the release to check is invalid: {error}") from error
-        result = await self._tasks.files.check_release(self._tasks.entries[request.task_id], check)
+        if (entry := self._tasks.entries.get(request.task_id)) is None:
+            raise api.Failed(f"task {request.task_id} is not on this node")
+        result = await self._tasks.files.check_release(entry, check)
         chunk = OutputChunk(data=msgspec.json.encode(result))
         await self._publish_output(ExecOutput(conversation_id=request.conversation_id, pieces=(chunk,)))
 

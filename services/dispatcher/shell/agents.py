@@ -49,13 +49,23 @@ from swarmbus.kit.messages.session import (
 from swarmbus.kit.model.ids import NodeId, ServiceId, SessionId
 from swarmbus.kit.model.networking.ip_addresses import unmap_address
 from swarmbus.kit.model.networking.sites import SiteIndex
-from swarmbus.kit.model.objects import ManagerPeer, Node, NodeDescription, Secret, Service, Task
+from swarmbus.kit.model.objects import (
+    ManagerPeer,
+    Node,
+    NodeDescription,
+    Resource,
+    Secret,
+    Service,
+    Task,
+)
 from swarmbus.kit.model.security.stored_logins import get_login_scope
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import DUPLICATE_NODE_HINT, TWO_MACHINES, has_duplicate_identity
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_text import format_reason
+from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, has_mounts
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
 from swarmbus.kit.runtime.clock import Clock
@@ -416,7 +426,13 @@ class AgentStreams:
                 self._resend_task(task)
 
     def _on_record_change(self, event: ObjectChangeEvent) -> None:
-        """Notify a service's nodes of a change to the rules for its mounts."""
+        """Notify a service's nodes of a change to the rules for its mounts, or to the release that runs it as a job."""
+        old, new = event.old, event.new
+        if isinstance(old, Resource) and isinstance(new, Resource) and old.spec.annotations != new.spec.annotations:
+            jobs = (x for x in self._state.services.values() if is_job(x.spec) and get_app_directory(x.spec.task))
+            for task in (*self._state.tasks_of_service(each.id).values() for each in jobs):
+                if not task.status.state.terminal:
+                    self._resend_task(task)
         named = self._state.find_service_by_name(DIRECTORIES.get_key(event.object))
         service_id = ServiceId(OPERATOR_VOLUMES.get_key(event.object)) if named is None else named.id
         self._resend_pinned_volumes(self._state.tasks_of_service(service_id).values())

@@ -21,6 +21,8 @@ from swarmbus.features.releases.records import (
     ReleaseState,
     decode_releases,
     get_release_stack,
+    has_release_failed,
+    is_active_release,
     is_same_deployment,
 )
 from swarmbus.kit.model.attachments import ATTACHMENTS_LABEL
@@ -61,6 +63,12 @@ def _replaces_broken_version(view: StoreView, service: Service) -> bool:
     return False
 
 
+def _has_failed_deployment(view: StoreView, service: Service) -> bool:
+    own = [each for each in view.resources.values() if get_release_stack(each) == get_stack_name(service)]
+    is_current = any(is_active_release(each) and each.meta.created_at <= service.meta.updated_at for each in own)
+    return not is_current and any(map(has_release_failed, own))
+
+
 def _may_restore_operator_spec(view: StoreView, service: Service) -> bool:
     stack = get_stack_name(service)
     records = decode_releases([each for each in view.resources.values() if stack and get_release_stack(each) == stack])
@@ -94,6 +102,7 @@ PART = RulesPart(
     is_only_own_change=is_only_verify_change,
     replaces_broken_version=_replaces_broken_version,
     may_restore_operator_spec=_may_restore_operator_spec,
+    has_failed_deployment=_has_failed_deployment,
     list_traffic_holds=read_holds,
     get_watch_period=_get_watch_period,
     stack_history=ReleaseHistory(),

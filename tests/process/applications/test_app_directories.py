@@ -149,6 +149,37 @@ def test_release_loses_no_request_and_no_write(tmp_path: Path) -> None:
         assert (int(size) >= max(map(int, responses)), version) == (True, "3")
 
 
+def test_previous_version_returns_although_job_of_failed_release_hangs(tmp_path: Path) -> None:
+    with start_shop(tmp_path) as shop:
+        shop.write(Procfile="release: sleep $(cat delay)\nworker: echo -n . >> starts; exec sleep 1000\n", delay="0")
+        shop.swarmctl(*DEPLOY)
+        wait_until(lambda: VOLUME in shop.swarmctl("volume", "ls").stdout, "the pin")
+        shop.write(delay="1000")
+        assert "shop_release" in shop.swarmctl(*DEPLOY, "--timeout=8s", code=6).stderr
+        wait_until(lambda: shop.run("cat delay starts") == "0..", "the previous version runs again")
+
+
+def test_release_stops_for_stopped_application_and_for_abandoned_directory(tmp_path: Path) -> None:
+    service = "  {}: {{x-driver: process, build: {}, command: sleep 1000, stop_signal: SIGKILL{}}}\n".format
+    with start_shop(tmp_path) as shop:
+        shop.write(a__settings="1", b__code="1")
+        (stack := shop.directory / "stack.yaml").write_text(
+            "services:\n" + service("worker", "a", "") + service("other", "b", "")
+        )
+        shop.swarmctl(*DEPLOY)
+        shop.run("echo -n mine > settings")
+        shop.swarmctl("service", "scale", "shop_worker=0")
+        wait_until(lambda: "persistent-files" in shop.swarmctl("volume", "ls").stdout, "the pin")
+        shop.write(a__settings="2")
+        assert "this release changed settings" in shop.swarmctl(*DEPLOY, code=1).stderr
+        shop.write(a__settings="1")
+        stack.write_text(stack.read_text().replace("worker", "clock"))
+        (label,) = re.findall("`(labels: .*?)`", shop.swarmctl(*DEPLOY, "--prune", code=1).stderr)
+        stack.write_text("services:\n" + service("clock", "a", f", {label}") + service("other", "b", ""))
+        shop.swarmctl(*DEPLOY, "--prune")
+        assert shop.run("cat settings", "clock") == "mine"
+
+
 def test_only_data_ties_application_to_its_node(tmp_path: Path) -> None:
     with start_shop(tmp_path, 2) as shop:
         shop.write(Procfile="worker: mkdir -p .cache; date > .cache/a; date > app.log; exec sleep 1000\n")

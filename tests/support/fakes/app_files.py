@@ -10,6 +10,9 @@ from swarmbus.kit.model.storage.app_directories import ReleaseCheckResult
 
 
 class WithoutAppFiles:
+    async def fetch_app(self, image) -> None:
+        pass
+
     async def export_app(self, image, checkout, roots) -> None:
         pass
 

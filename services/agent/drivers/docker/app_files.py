@@ -39,7 +39,9 @@ def choose_roots(working_dir: str, volumes: Iterable[str], earlier: Mapping[str,
     own = {quote(path, safe=""): path for path in map(posixpath.normpath, volumes) if path.startswith("/")}
     working_dir = posixpath.normpath(working_dir or "/")
     if not any(is_covered(each, [working_dir]) for each in SYSTEM_DIRECTORIES):
-        own[APP_ROOT] = working_dir
+        # The files of the earlier working directory follow it, unless the image still uses their path.
+        stays = earlier.get(APP_ROOT) in own.values() or working_dir in earlier.values()
+        own[quote(working_dir, safe="") if stays else APP_ROOT] = working_dir
     roots = {**earlier, **own}
     # Of two roots with one path, the earlier one has the data.
     names = {roots[name]: name for name in (*own, *earlier)}
@@ -97,7 +99,7 @@ def extract_archive(target: Path, top: str, is_wanted: Callable[[str, TarInfo], 
                 os.utime(name, (member.mtime, member.mtime), dir_fd=directory, follow_symlinks=False)
 
 
-def create_archive(directory: Path) -> Iterator[bytes]:
+def create_archive(directory: Path, written_at: float) -> Iterator[bytes]:
     """Yield a tar stream of the files in a directory of the agent. The engine leaves existing directories as they are."""
     import tarfile  # noqa: PLC0415 - only nodes that run deployed applications need it
 
@@ -106,6 +108,7 @@ def create_archive(directory: Path) -> Iterator[bytes]:
             member = headers.gettarinfo(directory / path, path)
             if member.isdir() and not status.st_uid:
                 continue
+            member.mtime = written_at  # In an anonymous volume, only this tells a file from those of the image.
             yield member.tobuf()
             if member.isfile():
                 with (directory / path).open("rb") as file:

@@ -149,6 +149,8 @@ class DockerController:
         note = "; ".join(filter(None, notes))
         files = self._write_secrets_and_configs()
         if bundle.checkout:
+            if not await asyncio.to_thread(os.path.exists, bundle.checkout):
+                raise api.Temporary("another task has just changed the application's files")
             roots = app_files.build_root_mounts(bundle.container, bundle.checkout, read_roots(Path(bundle.checkout)))
             bundle = replace(
                 bundle, container=structs.replace(bundle.container, mounts=(*bundle.container.mounts, *roots))
@@ -481,6 +483,9 @@ class DockerController:
         container = await self._require_started_container()
         return await asyncio.to_thread(find_container_cgroups, container.id, container.state.pid)
 
+    async def fetch_app(self, image: str) -> None:
+        await self._fetch_image(image)
+
     async def export_app(self, image: str, checkout: Path, roots: Mapping[str, str]) -> None:
         """Only root can keep the files' owners, and only if the engine doesn't map its users to others."""
         if os.geteuid() or not {"userns", "rootless"}.isdisjoint((await self._engine.get_features()).security):
@@ -596,7 +601,8 @@ class DockerController:
         # Only root has kept the files' owners, and the engine rejects an archive for a read-only container.
         if container is None or os.geteuid() != 0 or self._bundle.container.read_only:
             return False
-        await self._engine.write_archive(container.id, partial(app_files.create_archive, directory))
+        written_at = parse_engine_timestamp(container.created) + 1
+        await self._engine.write_archive(container.id, partial(app_files.create_archive, directory, written_at))
         return True
 
     async def _find_container(self) -> InspectedContainer | None:

@@ -307,6 +307,9 @@ class ProcessController:
     async def locate_usage(self) -> api.UsageSource | None:
         return read_task_processes(self._task_dir)
 
+    async def fetch_app(self, image: str) -> None:
+        await self._download_app_files(image)
+
     async def export_app(self, image: str, checkout: Path, roots: Mapping[str, str]) -> None:
         bundle, apps = self._require_bundle(), self._state.storage.apps
         self._validate_task(bundle)

@@ -24,7 +24,15 @@ from msgspec.structs import replace
 
 from swarmbus.agent.core import app_files
 from swarmbus.agent.core.app_files import DIRECTORY, CheckoutPlan, Entry, Index, PathRules
-from swarmbus.agent.drivers.file_trees import find_status, open_directory, open_file, remove_entry, set_owner, walk_tree
+from swarmbus.agent.drivers.file_trees import (
+    ROOTS_FILE,
+    find_status,
+    open_directory,
+    open_file,
+    remove_entry,
+    set_owner,
+    walk_tree,
+)
 from swarmbus.kit.runtime.files import sync_file_system, write_atomic
 
 INDEX_FILE: Final = "swarmbus-index.json"
@@ -170,9 +178,9 @@ class Checkout:
             parent, name = posixpath.split(path)
             with open_directory(self.path, parent) as directory:
                 if new.files[path].content == DIRECTORY and path not in plan.replaced:
-                    _write_directory(
-                        directory, name, new.files[path], is_changed=old.files.get(path) != new.files[path]
-                    )
+                    # ``change_owner`` recognizes a native process's new user by the owner of its directory.
+                    is_changed = old.files.get(path) != new.files[path] and ("/" in path or ROOTS_FILE in new.files)
+                    _write_directory(directory, name, new.files[path], is_changed=is_changed)
                 else:
                     if read_content(directory, name, ()) == DIRECTORY:
                         remove_entry(directory, name)

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from swarmbus.agent.core.app_files import APP_ROOT, PID_FILES, CheckoutPlan, PathRules
-from swarmbus.agent.drivers.file_trees import open_directory, remove_entry, set_owner
+from swarmbus.agent.drivers.file_trees import ROOTS_FILE, find_status, open_directory, remove_entry, set_owner
 from swarmbus.agent.drivers.local_volumes import APP_STATE_FILE, restrict_volumes_directory
 from swarmbus.agent.shell.app_directories.checkout import Checkout, create_index
 from swarmbus.agent.taskd.files import remove_tree
@@ -85,10 +85,10 @@ class AppDirectory:
         self._identity = status.st_ino, status.st_ctime_ns
 
     def _secure(self, name: str) -> None:
-        """Take a directory from its earlier owner, because the node mounts its entries."""
+        """Take a directory from its earlier owner, because the node mounts its entries. A container's are private."""
         with open_directory(self.path, name) as directory:
             set_owner(directory, (0, 0))
-            os.fchmod(directory, 0o711)
+            os.fchmod(directory, 0o700 if find_status(directory, ROOTS_FILE) else 0o711)
 
     def create(self) -> None:
         """Create the directory, or convert a flat volume that no task uses."""
@@ -135,11 +135,12 @@ class AppDirectory:
         return [each for each in found if each.is_settled]
 
     def create_temporary(self) -> Path:
-        make_directory(path := self.path / f"{_TEMPORARY}{secrets.token_hex(4)}", mode=0o711)
+        make_directory(path := self.path / f"{_TEMPORARY}{secrets.token_hex(4)}", mode=0o700)
         return path
 
     def add_checkout(self, files: Path, version: str) -> Checkout:
         """Turn a temporary directory with a version's files into a checkout."""
+        self._secure(files.name)
         create_index(files, version)
         name = next(str(number) for number in count(1) if not os.path.lexists(self.path / str(number)))
         files.rename(self.path / name)
@@ -165,6 +166,7 @@ class AppDirectory:
         source = self._withdraw(new)
         try:
             self.main.switch(new.index, source, plan)
+            self._secure(self.main.path.name)
         finally:
             remove_tree(str(source))
 

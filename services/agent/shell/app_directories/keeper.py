@@ -26,6 +26,7 @@ from swarmbus.agent.shell.app_directories.node_directories import (
     limit_paths,
 )
 from swarmbus.agent.shell.app_directories.starts import DirectoryStarter
+from swarmbus.agent.shell.driver_calls import Blocked
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.kit.errors import SwarmError
@@ -52,6 +53,7 @@ class AppDirectoryKeeper:
         self._node = NodeDirectories(worker_dir, clock, tasks, volumes)
         self._starter = DirectoryStarter(self._node)
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._reports: dict[str, model.AppDirectoryReport] = {}
         self._log = Log("files")
 
     def load(self) -> None:
@@ -65,6 +67,7 @@ class AppDirectoryKeeper:
         """Watch a stored task, which an agent of 0.5.0 may have started."""
         if name := find_directory_name(entry.spec):
             self._node.get_directory(name)
+            self._node.task_ids.setdefault(name, {})[entry.task.id] = None
             if entry.task.id not in self._node.links and is_running(entry):
                 self._node.link(entry, NO_CHECKOUT)
 
@@ -94,7 +97,8 @@ class AppDirectoryKeeper:
                 self._log.warning(
                     "failed to check application directory", volume=name, reason=describe_exception(error)
                 )
-        self.report()
+            self.report(name)
+        self._send_reports()
 
     def describe_for_bundle(self, entry: ManagedTask) -> tuple[str, int]:
         """Return ``TaskBundle.checkout`` and ``app_uid``. The processes share a user, which may already own a volume."""
@@ -113,11 +117,12 @@ class AppDirectoryKeeper:
             await self._clear_for_copy(copy.name)
         if not get_app_directory(entry.spec.task) or not (name := find_directory_name(entry.spec)):
             return
+        await (await self._node.get_controller(entry)).fetch_app(entry.spec.task.container.image)
         try:
             async with self._locks[name]:
                 self._node.link(entry, (await self._node.provide_checkout(entry, entry.spec.task.container.image)).path)
         finally:
-            self.report()
+            self.report(name)
         if isinstance(engine := self._node.tasks.get_driver(entry.spec.task.driver), api.SupportsVolumes):
             known = {each.name for each in (await engine.volumes()).volumes} if entry.spec.task.container.mounts else ()
             self._starter.new_volumes.update(each.name for each in entry.write_targets if each.name not in known)
@@ -138,7 +143,7 @@ class AppDirectoryKeeper:
                     await self._starter.enter_directory(entry, self._node.get_directory(name))
                 entry.uses_files, entry.is_waiting_for_files = True, False
         finally:
-            self.report()
+            self.report(name)
 
     async def after_exit(self, entry: ManagedTask) -> None:
         """Collect a task's files. If that fails, the directory's next search tries again."""
@@ -148,7 +153,7 @@ class AppDirectoryKeeper:
         with suppress(OSError, SwarmError):
             async with self._locks[name]:
                 await self._node.settle(name)
-        self.report()
+        self.report(name)
         if self._node.get_directory(name).has_data:
             await self._node.volumes.wait_until_reported(VolumeKey(engine="", name=name))
 
@@ -159,21 +164,23 @@ class AppDirectoryKeeper:
                 await controller.terminate()
             await self.after_exit(entry)
         if entry.task.id in self._node.links:
-            raise api.Temporary("cannot keep the files that the task wrote")
+            raise Blocked("cannot keep the files that the task wrote", retry_after_s=SEARCH_INTERVAL_MAX_S)
 
     async def check_release(self, entry: ManagedTask, release: model.ReleaseCheck) -> model.ReleaseCheckResult:
-        """Return the effect of a running task's replacement on its files. Only its application's own images are read."""
+        """Return the effect of a task's replacement on its files. Only its application's own images are read."""
         task, name = entry.spec.task, find_directory_name(entry.spec)
         stores = (parse_registry_host(task.container.image), find_image_stack(task.container.image))
         if not name or (parse_registry_host(release.image), find_image_stack(release.image)) != stores:
             return model.ReleaseCheckResult()
         controller = await self._node.get_controller(entry)
+        if self._node.get_directory(name).has_data:
+            await controller.fetch_app(release.image)
         try:
             async with self._locks[name]:
                 await self._node.settle(name)
                 directory, own = self._node.get_directory(name), self._node.links.get(entry.task.id, NO_CHECKOUT)
                 rules, unsaved = self._node.build_rules([entry], own, release.env), []
-                if task.driver == "docker" and (own != NO_CHECKOUT or os.geteuid()):
+                if task.driver == "docker" and is_running(entry) and (own != NO_CHECKOUT or os.geteuid()):
                     mounts = () if os.geteuid() else release.mount_targets  # Only root can fill a volume.
                     unsaved = await controller.list_own_files(
                         lambda x: rules.is_data(x) and not model.is_covered(x, mounts)
@@ -183,30 +190,32 @@ class AppDirectoryKeeper:
                 new = await self._node.provide_checkout(entry, release.image)
                 plan = await asyncio.to_thread(directory.main.plan, new.index, rules)
         finally:
-            self.report()
+            self.report(name)
         return model.ReleaseCheckResult(
             conflicts=limit_paths(plan.conflicts), kept=limit_paths(plan.kept), unsaved=limit_paths(unsaved)
         )
 
     def on_task_change(self, entry: ManagedTask) -> None:
-        if self._node.directories and find_directory_name(entry.spec):
-            self.report()
+        if name := find_directory_name(entry.spec):
+            self._node.task_ids.setdefault(name, {})[entry.task.id] = None
+            self.report(name)
 
-    def report(self) -> None:
-        reports = []
-        for name, directory in sorted(self._node.directories.items()):
-            if directory.has_data:
-                entries = self._node.list_entries(name)
-                kept = directory.main and directory.main.path / APP_ROOT / model.KEPT_DIRECTORY
-                report = model.AppDirectoryReport(
-                    name=name,
-                    misplaced_tasks=tuple(
-                        app_tasks.list_misplaced_tasks(self._node.list_users(name), self._node.clock.wall())
-                    ),
-                    unsaved_paths=limit_paths(sorted({*each.own_files for each in entries if is_running(each)})),
-                    kept_path=str(kept) if kept and os.path.lexists(kept) else "",
-                )
-                reports.append(report)
+    def report(self, name: str) -> None:
+        """Send the node's report if one directory's part of it has changed."""
+        directory, before = self._node.directories.get(name), self._reports.pop(name, None)
+        if directory is not None and directory.has_data:
+            entries, users = self._node.list_entries(name), self._node.list_users(name)
+            kept = directory.main and directory.main.path / APP_ROOT / model.KEPT_DIRECTORY
+            self._reports[name] = model.AppDirectoryReport(
+                name=name,
+                misplaced_tasks=tuple(app_tasks.list_misplaced_tasks(users, self._node.clock.wall())),
+                unsaved_paths=limit_paths(sorted({*each.own_files for each in entries if is_running(each)})),
+                kept_path=str(kept) if kept and os.path.lexists(kept) else "",
+            )
+        if self._reports.get(name) != before:
+            self._send_reports()
+
+    def _send_reports(self) -> None:
         starting = {
             x.task.service_id for x in self._node.tasks.entries.values() if not is_over(x) and not is_running(x)
         }
@@ -215,7 +224,9 @@ class AppDirectoryKeeper:
             for key, record in sorted(self._node.retained.records.items())
             if record.owner.service_id not in starting
         )
-        self._node.volumes.report_app_directories(tuple(reports), tuple(retained)[: model.PATHS_MAX])
+        self._node.volumes.report_app_directories(
+            tuple(self._reports[x] for x in sorted(self._reports)), tuple(retained)[: model.PATHS_MAX]
+        )
 
     async def _clear_for_copy(self, name: str) -> None:
         """Delete a directory without data, whose name a restore or a move needs."""

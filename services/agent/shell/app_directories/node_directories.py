@@ -28,6 +28,7 @@ from swarmbus.agent.shell.driver_calls import Blocked
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.managed_task import ManagedTask
 from swarmbus.agent.taskd.files import remove_tree
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.session import AssignedTask
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import SpecVersion, get_spec_stack
@@ -38,10 +39,12 @@ from swarmbus.kit.model.storage import app_directories as model
 from swarmbus.kit.model.storage.app_directories import DISPOSABLE_PATHS, PERSISTENT_PATHS, AppRole, get_app_directory
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.text import describe_exception
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory
+from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.threads import run_to_end
 
 RETRY_S: Final = 0.1
@@ -66,7 +69,9 @@ def find_directory_name(spec: SpecVersion) -> str:
 
 
 def compute_version(task: TaskSpec, image: str) -> str:
-    return hashlib.sha256(f"{task.driver} {is_confined(task)} {split_image(image)[2] or image}".encode()).hexdigest()
+    return hashlib.sha256(
+        f"{task.driver} {is_confined(task)} {task.container.user} {split_image(image)[2] or image}".encode()
+    ).hexdigest()
 
 
 def is_over(entry: ManagedTask) -> bool:
@@ -90,6 +95,7 @@ class NodeDirectories:
         self.volumes = volumes
         self.retained = RetainedFileStore(worker_dir)
         self.directories: dict[str, AppDirectory] = {}
+        self.task_ids: dict[str, dict[TaskId, None]] = {}
         self.links: dict[str, Path] = {}
         self.clean: set[Checkout] = set()
         """The checkouts that no task has used since a search found no data."""
@@ -108,7 +114,9 @@ class NodeDirectories:
         return controller
 
     def list_entries(self, name: str) -> list[ManagedTask]:
-        return [each for each in self.tasks.entries.values() if find_directory_name(each.spec) == name]
+        entries = filter(None, map(self.tasks.entries.get, self.task_ids.get(name, ())))
+        self.task_ids[name] = {x.task.id: None for x in entries if find_directory_name(x.spec) == name}
+        return [self.tasks.entries[each] for each in self.task_ids[name]]
 
     def list_users(self, name: str) -> list[DirectoryUser]:
         main, users = self.get_directory(name).main, []
@@ -148,12 +156,12 @@ class NodeDirectories:
     def build_rules(
         self, entries: Sequence[ManagedTask], checkout: Path, env: Sequence[str] | None = None
     ) -> PathRules:
-        """Return the rules of all unfinished tasks, or else of the last one. ``env`` replaces their variables."""
+        """Return the rules on which the unfinished tasks agree, or else those of the last. ``env`` replaces theirs."""
         entries = [x for x in entries if not is_over(x)] or sorted(entries, key=lambda x: x.task.meta.created_at)[-1:]
         tasks = [without_links(each.spec.task) for each in entries]
         envs = [each.container.env for each in tasks] if env is None else [env]
         return PathRules(
-            {*model.list_declared_paths(each, DISPOSABLE_PATHS) for each in envs},
+            _list_disposable(envs),
             {*model.list_declared_paths(each, PERSISTENT_PATHS) for each in envs},
             roots={} if checkout == NO_CHECKOUT else read_roots(checkout),
             member=max(map(model.find_member_directory, tasks), default=""),
@@ -165,7 +173,12 @@ class NodeDirectories:
         directory, entries = self.get_directory(name), self.list_entries(name)
         await run_to_end(directory.load)
         for entry in (each for each in entries if is_over(each) and each.task.id in self.links):
-            await self._collect(entry, self.build_rules(entries, self.links[entry.task.id]))
+            try:
+                await self._collect(entry, self.build_rules(entries, self.links[entry.task.id]))
+            except (OSError, SwarmError) as error:  # The task stays linked, so it isn't removed.
+                Log("files").warning(
+                    "failed to keep files of task", task=entry.task.id, reason=describe_exception(error)
+                )
         await self._check_declarations(directory, entries)
         newest = directory.find_newest() if entries else None
         for checkout in [each for each in directory.checkouts.values() if each is not directory.main]:
@@ -198,7 +211,7 @@ class NodeDirectories:
         """Release the pin of a directory whose data has just been declared disposable."""
         name, main = directory.path.name, directory.main
         running = [each.spec.task for each in entries if is_running(each)]
-        declared = {*model.list_declared_paths(each.container.env, DISPOSABLE_PATHS) for each in running}
+        declared = _list_disposable([each.container.env for each in running])
         if not running or not declared or self._declarations.get(name) == declared:
             return
         self._declarations[name] = declared
@@ -259,3 +272,8 @@ def _has_data(checkout: Checkout, rules: PathRules) -> bool:
         return checkout.has_changes(rules)
     except OSError:
         return True
+
+
+def _list_disposable(envs: Sequence[Sequence[str]]) -> set[str]:
+    declared = [set(model.list_declared_paths(each, DISPOSABLE_PATHS)) for each in envs]
+    return set.intersection(*declared) if declared else set()

@@ -15,6 +15,8 @@ from swarmbus.agent.shell.app_directories.directory import AppDirectory, prepare
 from swarmbus.agent.shell.app_directories.node_directories import (
     RETRY_S,
     NodeDirectories,
+    compute_version,
+    is_over,
     is_running,
     limit_paths,
 )
@@ -58,7 +60,9 @@ class DirectoryStarter:
         if checkout is directory.main:
             volumes = await self._locate_volumes(entry)
             await run_to_end(transfers.merge_incoming, directory, member)
-            await run_to_end(transfers.fill_volumes, checkout, volumes, rules)
+            mounted = [{x.target for x in each.spec.task.container.mounts} for each in entries if not is_over(each)]
+            shared = [each for each in volumes if all(each.target in targets for targets in mounted)]
+            await run_to_end(transfers.fill_volumes, checkout, shared, rules)
             for key in retained:
                 top = self._node.retained.locate(key)
                 await run_to_end(
@@ -73,8 +77,15 @@ class DirectoryStarter:
         """Change the main checkout's version. After a failed release, a conflict must not keep the old one down."""
         main, env = directory.main, entry.spec.task.container.env
         assert main is not None, "the directory has data"
-        plan = await asyncio.to_thread(main.plan, new.index, self._node.build_rules([entry], new.path))
-        if plan.conflicts and new.index.version not in {main.index.version, main.index.previous_version}:
+        entries = self._node.list_entries(directory.path.name)
+        alike = [x for x in entries if compute_version(x.spec.task, x.spec.task.container.image) == new.index.version]
+        plan = await asyncio.to_thread(main.plan, new.index, self._node.build_rules(alike, new.path))
+        has_run = any(each.uses_files or each.was_running for each in alike)
+        if (
+            plan.conflicts
+            and not has_run
+            and new.index.version not in {main.index.version, main.index.previous_version}
+        ):
             app = get_spec_stack(entry.spec) if PROGRAM in entry.spec.annotations.labels else ""
             raise api.Rejected("; ".join(model.describe_conflicts(app, env, limit_paths(plan.conflicts))))
         await run_to_end(directory.switch_main, new, plan)

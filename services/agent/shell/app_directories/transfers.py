@@ -99,7 +99,9 @@ def merge_checkout(other: Checkout, main: Checkout, rules: PathRules) -> None:
     """Add what tasks wrote to another checkout before they were moved to the main one."""
     for root in read_roots(other.path) or [APP_ROOT]:
         paths = [each.removeprefix(f"{root}/") for each in other.iter_written(rules, root)]
-        _merge_or_keep(Location(other.path, root), paths, main, root, f"copy-{other.path.stat().st_mtime_ns:x}/{root}")
+        # A task may have the main checkout's shipped files open, so they collide too.
+        if not _merge(source := Location(other.path, root), paths, Location(main.path, root), lambda *_: False):
+            keep_files(source, f"copy-{other.path.stat().st_mtime_ns:x}/{root}", main, paths)
 
 
 def merge_incoming(directory: AppDirectory, member: str) -> None:
@@ -121,12 +123,21 @@ def _fill_volume(source: Location, paths: Collection[str], volume: MountedVolume
 
 
 def fill_volumes(main: Checkout, volumes: Sequence[MountedVolume], rules: PathRules) -> None:
-    """Move the data that a container's new mounts would hide to their volumes."""
-    for root, target in read_roots(main.path).items():
-        for volume in (each for each in volumes if is_covered(each.target, [target])):
-            source = Location(main.path, root + volume.target.rstrip("/").removeprefix(target))
+    """Move the data that a container's new mounts would hide to their volumes, or to the roots of new VOLUME paths."""
+    roots = read_roots(main.path)
+    destinations: dict[str, MountedVolume | str] = {path: root for root, path in roots.items()}
+    destinations |= {each.target.rstrip("/"): each for each in volumes}
+    for root, outer in roots.items():
+        for target, destination in sorted(destinations.items(), reverse=True):
+            if destination == root or not is_covered(target, [outer]):
+                continue
+            source, name = Location(main.path, root + target.removeprefix(outer)), f"hidden-{secrets.token_hex(4)}"
             paths = [each.removeprefix(source.join("")) for each in main.iter_written(rules, source.path)]
-            _fill_volume(source, paths, volume, main, f"hidden-{secrets.token_hex(4)}")
+            if isinstance(destination, MountedVolume):
+                _fill_volume(source, paths, destination, main, name)
+            else:
+                _merge_or_keep(source, paths, main, destination, name)
+                source.remove(paths)
 
 
 def merge_retained(

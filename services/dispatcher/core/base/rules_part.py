@@ -71,6 +71,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether an update changes only the feature's own settings, so that it doesn't rerun a job."""
     replaces_broken_version: Callable[[StoreView, Service], bool] = lambda view, service: False
     """Returns whether a service's previous version never worked, so that a failing update continues."""
+    has_failed_deployment: Callable[[StoreView, Service], bool] = lambda view, service: False
+    """Returns whether a service may be left from a failed deployment, as opposed to one in progress."""
     may_restore_operator_spec: Callable[[StoreView, Service], bool] = lambda view, service: False
     """Returns whether a service is about to be written by a rollback, with a spec that may be an operator's."""
     list_traffic_holds: Callable[[Resource], Iterable[TrafficHold]] | None = None

@@ -16,10 +16,11 @@ from msgspec import Struct
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from swarmbus.kit.messages import exec as messages
-from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, OpenExec
+from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, OpenExec, RunCommand
 from swarmbus.kit.model.ids import ExecId, NodeId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.app_directories import CHECK_COMMAND
 from swarmbus.kit.model.text import truncate
 from swarmbus.kit.state.view import StoreView
 
@@ -53,7 +54,8 @@ class ExecBroker:
         if task is None:
             raise NotFound(f"there is no task {request.task_id!r}")
         state = task.status.state
-        if task.node_id is None or not TaskState.STARTING <= state <= TaskState.RUNNING:
+        is_check = isinstance(request.act, RunCommand) and request.act.argv[:-1] == CHECK_COMMAND
+        if task.node_id is None or not (is_check or TaskState.STARTING <= state <= TaskState.RUNNING):
             raise FailedPrecondition(f"task {task.id} is not running: its state is {state.name.lower()}")
         if task.node_id not in connected:
             raise FailedPrecondition(f"node {task.node_id} of task {task.id} is not connected")

@@ -348,7 +348,7 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
         if service is None or spec is None
         else list_pinned_volumes(view, service, task, spec, required),
         required_volumes=required,
-        app_role=AppRole.SERVICE if service is None else get_app_role(service),
+        app_role=AppRole.SERVICE if service is None else get_app_role(view, service),
         isolated_volumes=() if spec is None else list_isolated_volumes(view, spec),
         required_directories={
             each.mount.source: each.use.node_name for each in directories if each.use.node_id != task.node_id

@@ -41,7 +41,13 @@ from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.status.transient import is_transient
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_reference_names
+from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL, NAME_SUFFIX, get_app_directory
+from swarmbus.kit.model.storage.local_volumes import (
+    VolumeKey,
+    can_mount_volume,
+    get_volume_reference_names,
+    is_app_directory,
+)
 from swarmbus.kit.model.storage.volume_copies import build_shell_command
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
@@ -166,7 +172,10 @@ async def _test_backup(
     constraints = () if user is None else _build_test_constraints(user.service, nodes)
     if (checkpoint := journal.checkpoint) is None or checkpoint.is_modified:
         await _clean_up(context, request, journal)
-        name = f"{build_service_name('drill', key.name)[:NAME_PREFIX_MAX]}-{secrets.token_hex(4)}"
+        suffix = f"-{NAME_SUFFIX}" if is_app_directory(key) else ""
+        name = (
+            f"{build_service_name('drill', key.name)[: NAME_PREFIX_MAX - len(suffix)]}-{secrets.token_hex(4)}{suffix}"
+        )
         checkpoint = RestoreTestCheckpoint(
             volume=VolumeKey(engine=key.engine, name=name), started_at=context.clock.wall()
         )
@@ -426,6 +435,9 @@ def restore_test_spec(
     # Only a sandbox hides the live volume. An unset mode would become the default, which runs the copy as another user.
     isolation = SANDBOX if _is_unisolated(spec) or has_unset_isolation(spec) else container.isolation
     mounts = tuple(_adapt_mount_for_test(mount, user.sources, volume) for mount in container.mounts)
+    labels = select_secret_variables_label(container.labels)
+    if get_app_directory(task) in user.sources:
+        labels[DIRECTORY_LABEL] = volume
     original = OriginalTask(
         service_id=user.service.id,
         service_name=user.service.name,
@@ -440,9 +452,7 @@ def restore_test_spec(
         task=replace(
             task,
             driver_options=options,
-            container=replace(
-                container, mounts=mounts, labels=select_secret_variables_label(container.labels), isolation=isolation
-            ),
+            container=replace(container, mounts=mounts, labels=labels, isolation=isolation),
             restart=specs.RestartPolicy(condition=RestartCondition.NONE),
             placement=specs.Placement(constraints=(f"node.id=={node}",)),
             networks=networks,

@@ -9,7 +9,7 @@ from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.objects import SpecVersion, get_spec_stack
 from swarmbus.kit.model.spec_edits import replace_container
-from swarmbus.kit.model.specs import Mount, ServiceSpec, is_job
+from swarmbus.kit.model.specs import Mount, ServiceSpec, TaskSpec, is_job
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL, NAME_SUFFIX, get_app_directory
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL
@@ -26,17 +26,30 @@ def needs_directory(spec: ServiceSpec | SpecVersion) -> bool:
     return bool(get_spec_stack(spec)) and (PROGRAM in spec.annotations.labels or is_uploaded)
 
 
-def name_directories(stack: str, builds: Mapping[str, Hashable], current: Iterable[ServiceSpec]) -> dict[str, str]:
+def format_directory_name(service: str, number: int = 1) -> str:
+    return f"{service}-{number}-{NAME_SUFFIX}"
+
+
+def get_sharing_key(task: TaskSpec) -> Hashable:
+    """Return the settings in which processes must agree to share a directory, besides their build."""
+    return is_confined(task), task.container.user if task.driver == "process" else ""
+
+
+def name_directories(
+    stack: str, builds: Mapping[str, Hashable], current: Iterable[ServiceSpec], *, has_main: bool = False
+) -> dict[str, str]:
     """Return the directory of each service, by its name. Services with equal values in ``builds`` share one.
 
-    A build keeps the directory that one of its services has in ``current``, so that a rename doesn't lose the data.
+    A build keeps the directory that one of its services has in ``current``, so that a rename doesn't lose the data. Of
+    several new builds, only the main one of an earlier release gets the stack's own name, which could pass to another.
     """
-    default, web, names = f"{stack}_{NAME_SUFFIX}", f"{stack}_web", dict[str, str]()
+    web, names = f"{stack}_web", dict[str, str]()
     known = {each.annotations.name: name for each in current if (name := get_app_directory(each.task))}
     groups = group_values((builds[name], name) for name in sorted(builds, key=lambda name: (name != web, name)))
+    default = [f"{stack}_{NAME_SUFFIX}"] * (has_main or len(groups) == 1)
     for services in sorted(groups.values(), key=known.keys().isdisjoint):
         used = (known[each] for each in services if each in known)
-        candidates = (*used, default, *(f"{services[0]}-{number}-{NAME_SUFFIX}" for number in range(1, len(names) + 2)))
+        candidates = (*used, *default, *(format_directory_name(services[0], x) for x in range(1, len(names) + 2)))
         names |= dict.fromkeys(services, next(each for each in candidates if each not in names.values()))
     return names
 
@@ -44,10 +57,11 @@ def name_directories(stack: str, builds: Mapping[str, Hashable], current: Iterab
 def infer_directories(stack: str, specs: Iterable[ServiceSpec], current: Collection[ServiceSpec]) -> dict[str, str]:
     """Like ``name_directories``, by image. A job with an image of its own is from a release that failed."""
     own = [each for each in specs if needs_directory(each)]
-    builds = {x.annotations.name: (split_image(x.task.container.image)[2], is_confined(x.task)) for x in own}
+    builds = {x.annotations.name: (split_image(x.task.container.image)[2], get_sharing_key(x.task)) for x in own}
     lasting = {x.annotations.name: builds[x.annotations.name] for x in own if not is_job(x)}
-    first = lasting.get(f"{stack}_web") or min(lasting.values(), default=None)
-    return name_directories(stack, {x: key if key in lasting.values() else first for x, key in builds.items()}, current)
+    first = lasting.get(f"{stack}_web") or min(lasting.values(), default=None, key=str)
+    inferred = {name: key if key in lasting.values() else first for name, key in builds.items()}
+    return name_directories(stack, inferred, current, has_main=True)
 
 
 def add_missing_directories(specs: Sequence[ServiceSpec], current: Collection[ServiceSpec]) -> list[ServiceSpec]:
@@ -55,11 +69,12 @@ def add_missing_directories(specs: Sequence[ServiceSpec], current: Collection[Se
     if all(get_app_directory(each.task) for each in specs if needs_directory(each)):
         return list(specs)
     names = infer_directories(get_spec_stack(specs[0]), specs, (*current, *specs))
-    return [with_directory(x, get_app_directory(x.task) or names.get(x.annotations.name, "")) for x in specs]
+    return [with_directory(x, names.get(x.annotations.name, "")) for x in specs]
 
 
 def with_directory(spec: ServiceSpec, name: str) -> ServiceSpec:
-    return replace_container(spec, labels={**spec.task.container.labels, DIRECTORY_LABEL: name}) if name else spec
+    """Give a spec a directory, unless it names one."""
+    return replace_container(spec, labels={DIRECTORY_LABEL: name, **spec.task.container.labels}) if name else spec
 
 
 def build_mount(stack: str, directory: str) -> Mount:

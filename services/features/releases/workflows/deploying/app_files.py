@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 import msgspec
 
@@ -16,16 +16,20 @@ from swarmbus.kit.model.objects import Task, get_spec_stack
 from swarmbus.kit.model.previous_release.linked_paths import check_nodes_are_upgraded, is_outdated
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage import app_directories as model
+from swarmbus.kit.model.storage.local_volumes import is_app_directory
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.kit.model.workloads.persistent_paths import needs_directory
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.persistent_paths import format_directory_name, needs_directory
 from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_visible_volumes
 
 
-async def check_app_files(context: Context, steps: Iterable[ServiceStep | ReleaseStep], *, may_drop: bool) -> None:
-    """Raise FailedPrecondition. The nodes check again when a task starts, which covers an application that is down."""
+async def check_app_files(context: Context, steps: Sequence[ServiceStep | ReleaseStep], *, may_drop: bool) -> None:
+    """Raise FailedPrecondition. The nodes check again when a task starts."""
     changed = [(x, x.spec) for x in steps if x.spec and x.verb is not PlanAction.LEAVE and needs_directory(x.spec)]
     if not changed:
         return
+    _check_declarations([each.spec for each in steps if each.spec])
     nodes = await context.client.nodes.list()
     if names := [step.name for step, spec in changed if is_app_process(spec)]:
         check_nodes_are_upgraded(nodes, f"change {names[0]}")
@@ -36,9 +40,15 @@ async def check_app_files(context: Context, steps: Iterable[ServiceStep | Releas
         if step.service_id and step.old and step.old.task.container.image != spec.task.container.image
     }
     tasks = await context.client.tasks.list(Filters(service_ids=tuple(specs))) if specs else ()
-    running = [each for each in tasks if is_task_serving(each) and each.node_id in reachable]
-    results = await asyncio.gather(*(_check_task(context, each, specs[each.service_id]) for each in running))
-    for task, result in zip(running, results, strict=True):
+    started = sorted(
+        (x for x in tasks if x.node_id in reachable and (is_task_serving(x) or x.status.ran_s)),
+        key=lambda x: x.meta.created_at,
+    )
+    # The last task of a service that is asleep or down still leads to its node.
+    last = {each.service_id: each for each in started}
+    checked = [each for each in started if is_task_serving(each) or each is last[each.service_id]]
+    results = await asyncio.gather(*(_check_task(context, each, specs[each.service_id]) for each in checked))
+    for task, result in zip(checked, results, strict=True):
         spec = specs[task.service_id]
         app, env = get_spec_stack(spec) if is_app_process(spec) else "", spec.task.container.env
         if result.conflicts:
@@ -70,3 +80,32 @@ def _build_error(message: str, *hints: str) -> FailedPrecondition:
     error = FailedPrecondition(message)
     error.__notes__ = list(hints)
     return error
+
+
+def _check_declarations(specs: Sequence[ServiceSpec]) -> None:
+    first: dict[str, tuple[str, set[str]]] = {}
+    for spec in (each for each in specs if model.get_app_directory(each.task) and not is_unscheduled_job(each)):
+        own = set(model.list_declared_paths(spec.task.container.env, model.DISPOSABLE_PATHS))
+        name, paths = first.setdefault(model.get_app_directory(spec.task), (spec.annotations.name, own))
+        if paths != own:
+            raise FailedPrecondition(
+                f"{name} and {spec.annotations.name} share their files, but have different {model.DISPOSABLE_PATHS}",
+                hint="give both the same value",
+            )
+
+
+async def check_directories_stay(context: Context, stack: str, steps: Sequence[ServiceStep]) -> None:
+    """Raise FailedPrecondition if a service would start empty, while a directory with data loses its last service."""
+    old = {model.get_app_directory(each.old.task) for each in steps if each.old} - {""}
+    new = {each.name: name for each in steps if each.spec and (name := model.get_app_directory(each.spec.task))}
+    if not (fresh := [service for service, name in new.items() if name not in old]):
+        return
+    volumes = {each.name for each in await list_visible_volumes(context.client) if is_app_directory(each.held)}
+    # After ``stack rm``, only a name shows that a directory was this stack's.
+    unused = (old or {*map(format_directory_name, fresh), f"{stack}_{model.NAME_SUFFIX}"}) - {*new.values()}
+    if (empty := [each for each in fresh if new[each] not in volumes]) and (lost := sorted(unused & volumes)):
+        raise _build_error(
+            f"{empty[0]} would start with a new directory, and no service would see the data in {lost[0]}",
+            f"to keep using that data, give its services `labels: [{model.DIRECTORY_LABEL}={lost[0]}]` in the stack file",
+            "to leave it unused on its volume, add --drop-settings",
+        )

@@ -27,7 +27,7 @@ from swarmbus.features.releases.records import (
     check_is_latest,
     pack_plan,
 )
-from swarmbus.features.releases.workflows.deploying.app_files import check_app_files
+from swarmbus.features.releases.workflows.deploying.app_files import check_app_files, check_directories_stay
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
 from swarmbus.features.releases.workflows.deploying.repeated_notices import hash_notice, select_new_notices
@@ -181,6 +181,8 @@ class Deployment:
             plan = await planner.build_plan(
                 replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
             )
+            if not self.options.drops_settings:
+                await check_directories_stay(context, file.name, plan.steps)
             if app is not None:
                 await self._print_summary(file, app, plan, programs)
             for line in format_access(plan, only_new=True):

@@ -7,7 +7,7 @@ The digests of built images and the IDs of new objects aren't known at planning 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -57,11 +57,11 @@ from swarmbus.kit.model.security.generated_secrets import retain_generated_secre
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VARIABLES_LABEL, is_app_process, parse_record_revision
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, with_chosen_port
-from swarmbus.kit.model.workloads.confinement import is_confined
-from swarmbus.kit.model.workloads.persistent_paths import name_directories, with_directory
+from swarmbus.kit.model.workloads.persistent_paths import get_sharing_key, name_directories, with_directory
 from swarmbus.kit.model.workloads.service_size import is_same_size
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.admin_only import check_login_services, fetch_admin_only
@@ -217,16 +217,6 @@ class DeploymentPlanner:
             return await self.build_plan(file)
         return plan if updated == plan else await self._order_and_check(updated, file)
 
-    def _name_directories(self, file: StackFile, processes: Container[str]) -> dict[str, str]:
-        """Return the directory of each service that runs an application or an uploaded directory."""
-        builds = {
-            name: (replace(build, image=""), is_confined(spec.task))
-            for spec in file.services
-            if (build := file.builds.get(name := spec.annotations.name))
-            if build.folder or is_app_process(spec) or name in processes
-        }
-        return name_directories(file.name, builds, self.snapshot.service_specs.values())
-
     def _plan_services(self, file: StackFile, specs: Iterable[ServiceSpec], *, prune: bool) -> tuple[ServiceStep, ...]:
         ids = {key: each.id for key, each in select_current_versions(self.snapshot.payloads).items()}
         # `stack deploy` doesn't label a service as a process, but keeps the label from an earlier `deploy`.
@@ -247,7 +237,7 @@ class DeploymentPlanner:
             for spec in resolve_service_references(specs, ids, self.snapshot.networks)
         )
         promoted = admin_only.find_promoted(file.services, self.snapshot.service_specs)
-        names = self._name_directories(file, processes)
+        names = _name_directories(file, self.snapshot.service_specs)
         wanted = (with_directory(each, names.get(each.annotations.name, "")) for each in wanted)
         routed = add_settings(list(wanted), variables, admin_only)
         return plan_services(routed, self.snapshot.services, prune=prune, by_default=file.by_default, promoted=promoted)
@@ -310,6 +300,17 @@ def _describe_overridden_sizes(plan: DeploymentPlan, file: StackFile) -> list[st
     ]
 
 
+def _name_directories(file: StackFile, current: Mapping[str, ServiceSpec]) -> dict[str, str]:
+    """Return the directory of each service that runs an application or an uploaded directory."""
+    builds = {
+        name: (replace(build, image=""), get_sharing_key(spec.task))
+        for spec in file.services
+        if (build := file.builds.get(name := spec.annotations.name))
+        if build.folder or is_app_process(spec) or is_app_process(current.get(name, spec))
+    }
+    return name_directories(file.name, builds, current.values())
+
+
 async def prepare_deployment(
     context: Context, file: StackFile, options: DeployOptions
 ) -> tuple[StackFile, StackEnd | None, DeploymentPlanner]:
@@ -340,7 +341,11 @@ async def prepare_deployment(
     stack = StackState(file.name, snapshot.service_specs, snapshot.variables, is_preview=end is not None)
     file, providers = await plan_provided_services(context, file, stack)
     if end is not None:
-        end = replace(end, volumes=tuple(dict.fromkeys((*end.volumes, *(*each.volumes for each in providers)))))
+        directories = (
+            f"{NODE_ENGINE_NAME}/{each}" for each in _name_directories(file, snapshot.service_specs).values()
+        )
+        volumes = (*end.volumes, *directories, *(*each.volumes for each in providers))
+        end = replace(end, volumes=tuple(dict.fromkeys(volumes)))
     return file, end, DeploymentPlanner(context, options, nodes, snapshot, end, providers)
 
 
