@@ -225,15 +225,26 @@ def _add_setting_flag(parser: argparse.ArgumentParser, name: str) -> None:
     )
 
 
-def _load_node_settings(parsed: argparse.Namespace) -> NodeSettings:
-    """Return a command's settings. Those of ``up`` and ``doctor`` include the options that the node remembers."""
-    from swarmbus.supervisor import settings_reader  # noqa: PLC0415 - the settings reader is slow to import
-
-    flags = {
+def _get_setting_flags(parsed: argparse.Namespace) -> dict[str, object]:
+    return {
         name.removeprefix("set_"): tuple(value) if isinstance(value, list) else value
         for name, value in vars(parsed).items()
         if name.startswith("set_") and value is not None
     }
+
+
+def _load_settings_of_command_line(args: list[str]) -> NodeSettings:
+    from swarmbus.supervisor.settings_reader import load_startup_settings  # noqa: PLC0415 - slow to import
+
+    parsed = build_argument_parser().parse_args(args)
+    return load_startup_settings(_get_setting_flags(parsed), parsed.settings_file)
+
+
+def _load_node_settings(parsed: argparse.Namespace) -> NodeSettings:
+    """Return a command's settings. Those of ``up`` and ``doctor`` include the options that the node remembers."""
+    from swarmbus.supervisor import settings_reader  # noqa: PLC0415 - the settings reader is slow to import
+
+    flags = _get_setting_flags(parsed)
     try:
         if hasattr(parsed, "settings_file"):
             settings = settings_reader.load_startup_settings(flags, parsed.settings_file)
@@ -340,7 +351,12 @@ def _run_down_command(parsed: argparse.Namespace) -> tuple[int, str]:
             return ExitCode.USAGE, "--grace-period cannot be combined with --tasks, which stops the tasks"
         back_within_s = parse_grace_period_s(parsed.back_within, "--grace-period")
     from swarmbus.cli.node.down import down  # noqa: PLC0415 - slow to import
+    from swarmbus.supervisor.shell.stored_options import OPTIONS_FILE  # noqa: PLC0415
 
+    if not (settings.state_dir / OPTIONS_FILE).exists():
+        from swarmbus.cli.node.previous_options import store_running_options  # noqa: PLC0415 - rarely needed
+
+        store_running_options(settings.state_dir, _load_settings_of_command_line)
     try:
         asyncio.run(down(settings, tasks=parsed.tasks, back_within_s=back_within_s, report=print))
     except Unavailable:

@@ -58,6 +58,8 @@ class Launch(Struct, frozen=True, kw_only=True):
     """The options to pass to that unit for this start, other than secrets."""
     is_requested: bool = False
     """Whether this process runs in a unit because a user ran ``supervisor up``."""
+    may_lack_options: bool = False
+    """Whether the node has no record of its options, as after 0.5.0, and nothing specifies its address."""
 
 
 class NodeSettings(Struct, frozen=True, kw_only=True):

@@ -69,7 +69,7 @@ from swarmbus.supervisor.config import (
 )
 from swarmbus.supervisor.core.options import ONE_TIME, UNIT_REQUEST, OptionSources, plan_options
 from swarmbus.supervisor.shell import unit_record
-from swarmbus.supervisor.shell.stored_options import load_options
+from swarmbus.supervisor.shell.stored_options import OPTIONS_FILE, load_options
 
 TRACING_PACKAGES = ("opentelemetry", "opentelemetry.sdk", "opentelemetry.exporter")
 STANDARD_INPUT = "-"
@@ -111,6 +111,8 @@ def load_startup_settings(flags: Mapping[str, object], settings_file: Path | Non
         unit=unit if plan.is_unchanged else "",
         request={name: text for name, text in given.items() if name in UNIT_REQUEST and name not in SECRETS},
         is_requested=request is not None,
+        may_lack_options=not (is_unit or is_complete or os.path.exists(state_dir / OPTIONS_FILE))
+        and {"listen_remote_api", "advertise_remote_api", "join_addr"}.isdisjoint({*given, *inherited}),
     )
     return replace(settings, launch=launch)
 

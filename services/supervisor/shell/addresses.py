@@ -11,6 +11,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from swarmbus.kit.bus.ports import HostPort, NodePorts, parse_address
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.networking.ip_addresses import is_loopback_host
 from swarmbus.kit.model.text import format_address
 from swarmbus.kit.runtime.host.address_monitor import ADDRESSES, ROUTES, monitor_addresses
 
@@ -97,8 +98,7 @@ async def watch_node_address(lookup: Callable[[], str]) -> AsyncIterator[str]:
 
 
 def is_loopback(address: str) -> bool:
-    ip = _parse_ip(parse_address(address).host)
-    return ip is not None and ip.is_loopback
+    return is_loopback_host(parse_address(address).host)
 
 
 def _parse_ip(host: str) -> IPv4Address | IPv6Address | None:

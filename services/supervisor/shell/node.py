@@ -14,6 +14,8 @@ import os
 import random
 from contextlib import suppress
 from enum import StrEnum
+from functools import partial
+from itertools import chain, filterfalse
 
 from msgspec.structs import replace
 
@@ -92,6 +94,11 @@ STATE_DIR_GONE = (
     "the state directory {} is gone: it was removed or unmounted while the node was running. If you can recover "
     "its files, restore them and start the node. Otherwise, restart the host to stop the remaining tasks, and "
     "join the cluster as a new node"
+)
+LOST_OPTIONS = (
+    "the node's options are unknown, because 0.5.0 and earlier versions don't store them{}: start it once with all of "
+    "its original options, such as --listen-remote-api, --join-addr, and --hostname, and add --reset-options. It then "
+    "remembers them"
 )
 
 
@@ -459,6 +466,8 @@ class Node:
                 lost = lost_store_error(found, is_manager=seen.role == MANAGER, knows_others=others)
                 if lost:
                     raise DataLoss(lost)
+                self._check_address_change(seen.node_id, managers)
+                self._facts.set_remote_addr(self._get_advertise_address(managers))
                 self._public_identity = seen
                 await self._lock.wait_until_unlocked(
                     get_certificate_role(seen), self._settings.unlock_key.get_secret_value()
@@ -482,6 +491,19 @@ class Node:
                 )
                 self._adopt_identity(identity, managers)
         self._layout.left_marker.unlink(missing_ok=True)
+
+    def _check_address_change(self, node_id: str, managers: tuple[ManagerPeer, ...]) -> None:
+        """Reject a start that could expose the node or cut it off. Only a manager has a record of its last address."""
+        settings, former = self._settings, next((peer.addr for peer in managers if peer.node_id == node_id), "")
+        if settings.launch.may_lack_options and former != self._get_advertise_address():
+            raise FailedPrecondition(LOST_OPTIONS.format(f", and its address was {former}" if former else ""))
+        chosen = settings.advertise_remote_api or settings.listen_remote_api
+        remote = {peer.node_id for peer in managers if not addresses.is_loopback(peer.addr)}
+        if addresses.is_loopback(chosen) and remote > {node_id} and not settings.force_new_cluster:
+            raise FailedPrecondition(
+                f"cannot change this manager's address from {former} to {chosen}, which the other managers cannot "
+                "reach: pass a routable address in --listen-remote-api or --advertise-remote-api"
+            )
 
     async def _find_managers(self) -> None:
         """Add the managers that ``--join-addr`` reports, because all stored managers may have been demoted while the
@@ -569,7 +591,13 @@ class Node:
 
     async def _watch_address(self) -> None:
         """Advertise the new address when the host's address changes. The agent restarts, and its tasks keep running."""
-        async for now in addresses.watch_node_address(self._get_advertise_address):
+
+        def look_up_address() -> str:
+            # A node that has a routable address keeps it if the host loses its default route.
+            facts = self._facts.latest_facts
+            return self._get_advertise_address(facts.managers if addresses.is_loopback(facts.remote_addr) else ())
+
+        async for now in addresses.watch_node_address(look_up_address):
             if now == self._facts.latest_facts.remote_addr:
                 continue
             self._log.info("node address changed", addr=now)
@@ -586,9 +614,12 @@ class Node:
             await asyncio.sleep(DIRECTORY_CHECK_S)
         raise DataLoss(STATE_DIR_GONE.format(self._settings.state_dir))
 
-    def _get_advertise_address(self) -> str:
-        settings = self._settings
-        return addresses.resolve_advertise_address(self.ports.remote, settings.advertise_remote_api, settings.join_addr)
+    def _get_advertise_address(self, managers: tuple[ManagerPeer, ...] = ()) -> str:
+        """Return the address to advertise. The route to a manager applies if the node would have a loopback address."""
+        resolve = partial(addresses.resolve_advertise_address, self.ports.remote, self._settings.advertise_remote_api)
+        address = resolve(self._settings.join_addr)
+        candidates = chain([address], (resolve((peer.addr,)) for peer in managers))
+        return next(filterfalse(addresses.is_loopback, candidates), address)
 
     async def _wait_for_control_api(self) -> None:
         while self._facts.role is Role.MANAGER:
