@@ -239,8 +239,7 @@ def check_raft_status(status: store.RaftStatus) -> Iterator[DiagnosticFinding]:
     if status.is_superseded:
         yield error_finding("store", "a new cluster was forced without this manager", SUPERSEDED_REMEDY)
     elif status.leader is None:
-        yield warning_finding(
-            "store", "the cluster has no leader, so it cannot be changed", "start the stopped managers"
-        )
+        remedy = "start the stopped managers, and check that the others can reach this node's address"
+        yield error_finding("store", "this manager has no leader, so it cannot change the cluster", remedy)
     else:
         yield ok_finding("store", f"{status.leader} is the leader; this node has applied entry {status.applied_index}")

@@ -238,6 +238,13 @@ class MemberContext:
         now = self.clock.monotonic()
         return node_id == self.me or self.peers.reachability(node_id, now) is Reachability.REACHABLE
 
+    def get_reachability(self, node_id: NodeId) -> Reachability:
+        """Return the status to report for a member. One with a wrong address can send messages, but receives none."""
+        found = self.peers.reachability(node_id, self.clock.monotonic())
+        if found is Reachability.REACHABLE and not self.is_connected_to(node_id):
+            return Reachability.UNREACHABLE
+        return Reachability.REACHABLE if node_id == self.me else found
+
     def counts_toward_quorum(self, node_id: NodeId) -> bool:
         """Return whether a member is responding and can acknowledge entries, which requires a current and intact log."""
         # A member that lost its log still responds, but acknowledges nothing. If it counted, removing another manager

@@ -190,7 +190,7 @@ class Driver:
         member = self.member
         RAFT_TERM.set(member.term)
         RAFT_APPLIED.set(member.machine.applied_index)
-        reachable = [node_id for node_id in member.log.membership.latest.members if member.is_reachable(node_id)]
+        reachable = [member.get_reachability(node_id) for node_id in member.log.membership.latest.members]
         stale = [node_id for node_id in member.log.membership.latest.members if member.peers.has_stale_state(node_id)]
         role_status = (*self._seen_role, member.state_name, member.leader)
         status = (*role_status, reachable, stale, member.is_caught_up, member.machine.managers)

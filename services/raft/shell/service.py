@@ -14,7 +14,6 @@ from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import store
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.telemetry.metrics import RAFT_TRANSACTION, STORE_BATCH
 from swarmbus.kit.state.state import StateSnapshot
@@ -195,14 +194,13 @@ class StoreService:
 
     def _build_member_status(self, record: MemberRecord, leader: NodeId | None) -> store.Member:
         me = record.node_id == self._member.me
-        now = self._clock.monotonic()
         return store.Member(
             node_id=record.node_id,
             raft_addr=record.raft_addr,
             remote_addr=record.remote_addr,
             certificate=record.certificate,
             leader=record.node_id == leader,
-            reachability=Reachability.REACHABLE if me else self._member.peers.reachability(record.node_id, now),
+            reachability=self._member.get_reachability(record.node_id),
             is_older=self._member.is_stale if me else self._member.peers.has_stale_state(record.node_id),
             is_outdated=bool(find_unsupported_names(record.vocabulary)),
         )

@@ -18,6 +18,7 @@ from swarmbus.kit.messages.consensus import RAFT, RaftMessage
 from swarmbus.kit.messages.method import MANAGER, Call
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.objects import Cluster, Node
+from swarmbus.kit.model.states import Reachability
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.encrypted_key_file import KEY_BYTES, decrypt_keys, is_encrypted
 from swarmbus.kit.runtime.files import FileLock
@@ -466,6 +467,21 @@ def test_member_address_changes_without_rejoining(tmp_path: Path) -> None:
         assert len((await leader.status()).members) == 3
         await leader.client().propose([node("x")])
         await versions_equal(raft_cluster, "a", "b", "c")
+
+    simulate_managers(tmp_path, scenario)
+
+
+def test_member_is_unreachable_when_it_can_send_but_advertises_wrong_address(tmp_path: Path) -> None:
+    async def scenario(raft_cluster: RaftManagers) -> None:
+        leader, (moving, _) = await join_three(raft_cluster)
+        await moving.kill()
+        moving.advertised_port, moving.port = moving.port + 7, moving.port + 14
+        await moving.start()
+        await raft_cluster.until(leader, lambda status: f"{moving.name}:{moving.advertised_port}" in addresses(status))
+        for _ in range(100):
+            found = {each.node_id: each.reachability for each in (await leader.status()).members}
+            assert [name for name in found if found[name] is not Reachability.REACHABLE] == [moving.name]
+            await asyncio.sleep(0.1)
 
     simulate_managers(tmp_path, scenario)
 

@@ -84,7 +84,7 @@ def test_every_manager_reports_member_with_stale_state_in_doctor_output() -> Non
             members=members,
         )
         found = list(check_raft_status(status))
-        assert [each.level for each in found] == [FindingSeverity.PROBLEM, FindingSeverity.WARNING]
+        assert [each.level for each in found] == [FindingSeverity.PROBLEM] * 2, "it also has no leader"
         assert found[0].what.startswith("this manager has stale" if queried == "b" else "manager b has stale")
     assert levels(check_raft_status(replace(status, members=members[:1], leader=NodeId("a")))) == [FindingSeverity.FINE]
 
