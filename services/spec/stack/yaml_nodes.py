@@ -209,10 +209,12 @@ class YamlElement(Struct, frozen=True, kw_only=True):
     def _check_extension_key(self, key: str) -> None:
         """Check an ``x-`` key. As in Compose, keys for other tools or for YAML anchors are ignored.
 
-        A misplaced swarmbus key is an error.
+        A misplaced or removed swarmbus key is an error.
         """
         known = list_extension_keys()
-        if key in known and self.path != key:
+        if key == "x-keep" != self.path:
+            self.add_error("was removed", hint="rename it to x-pin")
+        elif key in known and self.path != key:
             self.add_error("has no effect here", hint=f"move it to {known[key]}")
         elif key not in known and (suggestion := find_closest_name(key.lower(), known, OWN_SIMILARITY_MIN)):
             self.warn_ignored(f"it isn't a swarmbus extension; did you mean {suggestion}?")
