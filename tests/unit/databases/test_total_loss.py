@@ -12,13 +12,14 @@ from swarmbus.dispatcher.core.health.images import find_image_issues
 from swarmbus.dispatcher.core.health.listing import list_issues
 from swarmbus.dispatcher.core.health.nodes import diagnose_node
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
-from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
+from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes, pin_volume
 from swarmbus.features.databases.core.issues import suggest_runtime_upload
 from swarmbus.features.databases.core.lost_data import suggest_replacement
 from swarmbus.features.databases.records import Database, Engine, Operation, RemoteBackup, Unfinished
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.volume_backups.core.status import find_backup_problems
 from swarmbus.features.volume_backups.records import SAVE, STORE
+from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import KeepVolumeRequest
 from swarmbus.kit.model.objects import JobStatus, SavedVolume
 from swarmbus.kit.model.specs import (
@@ -124,6 +125,15 @@ def test_replaced_database_is_only_offered_its_removal() -> None:
     swarm = restored(old)
     swarm.add_node("able", description=replace(old.state.nodes["n1"].description, hostname="able"))
     assert list_commands(swarm) == {"db rm shop_db"}
+
+
+def test_database_volumes_are_not_offered_volume_backup() -> None:
+    cluster = Cluster()
+    cluster.add(POSTGRES)
+    cluster.run(lambda context: lifecycle.apply_database(context, POSTGRES, base=POSTGRES))
+    cluster.advance_time(30)
+    assert sum(bool(each.volume.kept and each.used_by) for each in list_local_volumes(cluster.state, Filters())) == 2
+    assert list(find_backup_problems(cluster.state)) == []
 
 
 def test_volume_with_backup_is_not_offered_empty_start_or_node_removal() -> None:

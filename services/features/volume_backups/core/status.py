@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_node
 from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore, iter_local_volume_mounts
-from swarmbus.dispatcher.core.local_volumes.protection import Recovery
+from swarmbus.dispatcher.core.local_volumes.protection import Recovery, find_volume_owner
 from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.features.volume_backups.core.backup_loop import is_for_current_repository
@@ -121,7 +121,9 @@ def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
     unprotected = [
         each
         for each in data
-        if get_volume_key(each.volume.held) not in covered and not is_system_volume(each.volume, system)
+        if (key := get_volume_key(each.volume.held)) not in covered
+        and not is_system_volume(each.volume, system)
+        and find_volume_owner(view, key) is None  # A managed database has its own backups and issues.
     ]
     if unprotected:
         names = [f"{each.volume.name} ({', '.join(each.used_by)})" for each in unprotected]
