@@ -118,6 +118,7 @@ class _RowFieldResolver(Names):
             found = _find_key(fields, key) or _find_key(fields.get("annotations", {}), key)
             if found is None:
                 known = [*(self._columns if depth == 0 else ()), *fields]
+                known = [each for each in known if each != "drilled"]  # The JSON key of the column RestoreTest.
                 reason = f"unknown field {'.'.join(path[: depth + 1])}"
                 raise BadTemplate(reason, hint=did_you_mean(key, known) or _format_available_fields(known))
             value = fields[found] if found in fields else fields["annotations"][found]

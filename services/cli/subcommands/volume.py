@@ -7,6 +7,7 @@ Drivers provide cluster volumes; see docs/reference/driver-protocols.md.
 from __future__ import annotations
 
 import argparse
+import re
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -37,19 +38,25 @@ from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.text import format_count
 from swarmbus.operations.local_volumes import format_removal_prompt
 
+_LOCAL_COLUMN = re.compile(r"\{\{([^}]*[\s(])?\.(on|pinned|size|used_?by|last_?backup|restore_?test)\b", re.IGNORECASE)
+"""Matches a template with a column that only local volumes have."""
+
 
 @declare_command(
     "ls",
     "list volumes, where they are stored or pinned, and what uses them",
     make_list_flags_adder(*local_volumes.local_volume_filter_keys({})),
-    boolean_flag("--local", help="show only local volumes; required to list them with --json, --format, or --quiet"),
+    boolean_flag(
+        "--local",
+        help="show only local volumes, which --json and --quiet omit; --format omits them unless it has a column such as .Pinned",
+    ),
     boolean_flag("--cluster", help="show only cluster volumes"),
     ignored_flags("--cluster", with_flag="--local"),
     aliases=("list",),
 )
 async def _list_volumes(context: Context, flags: argparse.Namespace) -> None:
     is_for_scripts = bool(flags.json or flags.format or flags.quiet)
-    if flags.local:
+    if flags.local or (not flags.cluster and _LOCAL_COLUMN.search(flags.format or "")):
         _print_local_volumes(context, flags, await _fetch_local_volumes(context, flags), for_scripts=is_for_scripts)
         return
     volumes = apply_filters(await context.client.volumes.list(), flags.filter, VOLUME.filter_keys)

@@ -90,6 +90,21 @@ def test_volume_ls_with_quiet_or_format_flag_lists_only_cluster_volumes_by_defau
     assert run_cli(capsys, "volume", "ls", "--cluster").splitlines() == both[3:]
 
 
+def test_volume_ls_lists_local_volumes_when_format_has_one_of_their_columns(served: ServedSocket, capsys: Text) -> None:
+    add(served, "alpha", "data", pinned=True)
+    run_cli(capsys, "volume", "create", "--driver", "nas", "--label", "on=a", "films")
+    assert run_cli(capsys, "volume", "ls", "--format", "{{.Name}} {{.Pinned}}") == "data yes\n"
+    assert run_cli(capsys, "volume", "ls", "--format", "{{.Name}}.on {{.spec.labels.on}}") == "films.on a\n"
+
+
+def test_volume_ls_does_not_suggest_removed_field_name(served: ServedSocket, capsys: Text) -> None:
+    add(served, "alpha", "data")
+    for name in ("Drill", "Xyz"):
+        error = run_cli(capsys, "volume", "ls", "--local", "--format", f"{{{{.{name}}}}}", code=CommandExitCode.USAGE)
+        assert "drilled" not in error
+    assert "RestoreTest" in error
+
+
 def test_volume_ls_with_quiet_flag_prints_hint_when_only_local_volumes_exist(
     served: ServedSocket, capsys: Text
 ) -> None:
