@@ -185,6 +185,28 @@ def test_operator_can_roll_back_to_spec_with_version_labels(user: User, current:
 
 
 @pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
+def test_operator_can_apply_step_of_previous_release_that_lists_own_images(user: User) -> None:
+    network = Network(id="n1", spec=NetworkSpec(annotations=named("site_net"), driver=DriverConfig(name="overlay")))
+    first, second, third = (OWN_APP.replace(":1@", f":{tag}@") for tag in "123")
+
+    def build_spec(image: str, *versions: str, driver: str = "process") -> ServiceSpec:
+        labels = {"swarmbus.versions": " ".join(versions), "swarmbus.platforms": image} if versions else {}
+        spec = confined(image, labels=labels).spec
+        networks = (NetworkAttachmentConfig(target=network.id),)
+        return replace(spec, task=replace(spec.task, driver=driver, networks=networks))
+
+    def find_denial(old: ServiceSpec, new: ServiceSpec) -> str:
+        return denial(update("site_app", spec=new), Service(id="id-site_app", spec=old), network, user=user)
+
+    assert not find_denial(build_spec(first), build_spec(second, second, first))
+    assert not find_denial(build_spec(second, second, first), build_spec(third, third, second, first))
+    assert "upgrade swarmctl" in find_denial(build_spec(second), build_spec(third, third, second, first))
+    # The image of the fake driver is never checked.
+    assert "upgrade swarmctl" in find_denial(build_spec(first, driver="fake"), build_spec(second, second, first))
+    assert "upgrade swarmctl" in find_denial(build_spec(first), build_spec(second, second, first, driver="fake"))
+
+
+@pytest.mark.parametrize("user", [CI, OPERATOR], ids=["scoped", "unscoped"])
 def test_operator_can_create_native_process_only_if_confined(user: User) -> None:
     network = Network(id="n1", spec=NetworkSpec(annotations=named("site_net"), driver=DriverConfig(name="overlay")))
     assert "upgrade swarmctl" in denial(create(confined(labels={"swarmbus.versions": OWN_APP})), user=user)

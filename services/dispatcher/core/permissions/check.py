@@ -58,7 +58,7 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.objects_part import ObjectsPart, get_data_store_name, has_leader_label
 from swarmbus.kit.model.port_protections import keep_protections
-from swarmbus.kit.model.previous_release.version_labels import has_same_version_labels, without_version_labels
+from swarmbus.kit.model.previous_release.version_labels import lists_only_own_images, without_version_labels
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.app_sharing import format_share_command, list_unshared_apps
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
@@ -370,8 +370,8 @@ class PermissionCheck:
                 yield f"aborting the update of service {name} would restore a version that {min(gained)}"
         elif new is not None:
             before, spec = None if old is None else old.spec, new.spec
-            if old and old.previous_spec and has_same_version_labels(spec, old.previous_spec):
-                spec = without_version_labels(spec)  # A rollback restores the labels that 0.5.0 set.
+            if old and lists_only_own_images(spec, old):
+                spec = without_version_labels(spec)
             denial = next(filter(None, self._judge_claims(Claims(spec), before)), "")
             yield "" if denial and self._is_restored(spec, before) else denial
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.confinement import is_confined
 
 VERSION_LABELS: Final = ("swarmbus.versions", "swarmbus.platforms")
 
@@ -15,5 +17,15 @@ def without_version_labels(spec: ServiceSpec) -> ServiceSpec:
     return replace_labels(spec, {name: value for name, value in labels.items() if name not in VERSION_LABELS})
 
 
-def has_same_version_labels(one: ServiceSpec, other: ServiceSpec) -> bool:
-    return all(one.annotations.labels.get(name) == other.annotations.labels.get(name) for name in VERSION_LABELS)
+def lists_only_own_images(spec: ServiceSpec, old: Service) -> bool:
+    """Return whether an operator's update lists only images that have passed the permission checks for this service.
+
+    A rollback restores such labels, and the steps of a release from 0.5.0 set them. Its rollback runs these images.
+    """
+    earlier = (old.spec, old.previous_spec or old.spec)
+    checked = {each.task.container.image for each in (spec, old.spec) if is_confined(each.task)}
+    return _list_images(spec) <= checked.union(*map(_list_images, earlier))
+
+
+def _list_images(spec: ServiceSpec) -> set[str]:
+    return set(spec.annotations.labels.get(VERSION_LABELS[0], "").split())
