@@ -10,7 +10,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from swarmbus.public import *  # noqa: F403
 
-VERSION = "0.5.0"
+VERSION = "0.6.0.dev0"
 """The product version. The package metadata reads it from here."""
 
 

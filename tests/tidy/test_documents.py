@@ -49,9 +49,8 @@ def test_every_process_has_readme() -> None:
 def test_changelog_starts_with_current_version_and_its_upgrade_notes() -> None:
     headings = [line for line in CHANGELOG.read_text().splitlines() if line.startswith(("## ", "### "))]
     assert headings[1] == "### Upgrade notes"
-    released = headings.index(f"## {VERSION}")
-    assert [each for each in headings[:released] if each.startswith("## ")] in ([], ["## Unreleased"])
-    assert headings[released + 1] == "### Upgrade notes"
+    assert headings[0] == ("## Unreleased" if ".dev" in VERSION else f"## {VERSION}")
+    assert f"## {VERSION.partition('.dev')[0]}" not in headings[1:]
     sections = {line.removeprefix("### ") for line in headings if line.startswith("### ")}
     assert sections == {"Upgrade notes", "Security fixes", "Highlights"}
 
