@@ -21,7 +21,7 @@ from swarmbus.kit.model.text import bracket_host
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
-_HTTP_PORTS: Final = frozenset({80, 3000, 5000, 8000, 8080})
+HTTP_PORTS: Final = frozenset({80, 3000, 5000, 8000, 8080})
 """Target ports that usually serve HTTP."""
 PUBLIC_HOSTS_MAX: Final = 16
 """The number of nodes for which a release has the host at which its user reaches them."""
@@ -96,7 +96,7 @@ def list_published_addresses(
             port=port,
             host=name or bound or public,
             node_address="" if public == own else own,
-            is_http=port.protocol is Protocol.TCP and (ingress.http is not None or port.target_port in _HTTP_PORTS),
+            is_http=port.protocol is Protocol.TCP and (ingress.http is not None or port.target_port in HTTP_PORTS),
             is_local=is_local,
             is_on_every_node=not ingress.nodes and (is_local or not (name or bound)),
         )

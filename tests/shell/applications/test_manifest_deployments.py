@@ -83,7 +83,7 @@ def list_lines(file: StackFile) -> dict[str, str | None]:
 
 def get_env(file: StackFile, process: str = "web") -> dict[str, str]:
     (spec,) = (each for each in file.services if each.annotations.name == f"shop_{process}")
-    return dict(each.split("=", 1) for each in spec.task.container.env)
+    return dict(each.split("=", 1) for each in spec.task.container.env if each != "FORWARDED_ALLOW_IPS=*")
 
 
 def test_first_deployment_adopts_blueprint_and_follows_its_edits(tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ def test_build_ignores_variable_that_plan_does_not_check(tmp_path: Path, monkeyp
 
     monkeypatch.setattr(planner, "prepare_deployment", prepare_and_set)
     monkeypatch.setattr(source_jobs, "create_build_request", report_variables)
-    with pytest.raises(Conflict, match=r"built with \[\]"):
+    with pytest.raises(Conflict, match=r"built with \['FORWARDED_ALLOW_IPS'\]"):
         with_client(lambda client: plan_stack(Context(client, Output()), file, DeployOptions()))
 
 

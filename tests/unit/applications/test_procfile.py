@@ -7,8 +7,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.features.applications.detection.procfile import (
+    choose_concurrency,
     collect_command_warnings,
     extract_shell_line,
     parse_procfile_command,
@@ -16,7 +18,7 @@ from swarmbus.features.applications.detection.procfile import (
     render_stack_file,
 )
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec
+from swarmbus.kit.model.specs import EndpointSpec, IngressConfig, PortConfig, Replicated, ReplicatedJob, ServiceSpec
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 
@@ -119,3 +121,45 @@ def test_service_without_command_runs_its_procfile_line(monkeypatch: pytest.Monk
     assert web.task.container.command == services(TEXT)["shop_web"].task.container.command
     with pytest.raises(InvalidArgument, match="has no command"):
         parse_stack_files([("stack.yaml", stack.format("mail"))], "shop", {}, reader=LOCAL_FILES)
+
+
+def test_processes_get_30_seconds_and_web_gets_http_port(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    found = services(TEXT)
+    (port,) = found["shop_web"].endpoint.ports
+    assert {each.task.container.stop_grace_period_s for each in found.values()} == {30}
+    assert (port.ingress.http is not None, port.ingress.drain_s) == (True, 30)
+
+
+def test_port_stays_tcp_when_it_may_carry_another_protocol(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    port = PortConfig(target_port=80, ingress=IngressConfig(proxy_from=("10.0.0.0/8",)))
+    proxied = replace(services(TEXT)["shop_web"], endpoint=EndpointSpec(ports=(port,)))
+    assert 'ports: ["80"]' in render_stack_file("shop", ["web"], {}, 0, {"web": proxied})
+    assert 'ports: ["1883"]' in render_stack_file("shop", ["web"], {}, 1883, None)
+
+
+def test_container_gets_long_grace_period_only_with_init_process() -> None:
+    web, worker = render_stack_file("shop", {"web": "", "worker": "work"}, {}, 8000, None).split("  worker:")
+    assert "stop_grace_period" not in web
+    assert "init: true\n    stop_grace_period: 30s" in worker
+
+
+@pytest.mark.parametrize(
+    ("line", "has_procfile", "workers"),
+    [
+        ("gunicorn app:app", True, "2"),
+        ("./start.sh", True, "2"),
+        ("gunicorn app:app", False, None),
+        ("gunicorn app:app --threads=4", True, None),
+        ("gunicorn app:app -k eventlet", True, None),
+        ("uvicorn app:app", True, None),
+    ],
+)
+def test_only_serial_gunicorn_of_procfile_gets_concurrency(
+    tmp_path: Path, line: str, has_procfile: bool, workers: str | None
+) -> None:
+    (tmp_path / "start.sh").write_text("exec gunicorn app:app\n")
+    if has_procfile:
+        (tmp_path / "Procfile").write_text(f"web: {line}\n")
+    assert choose_concurrency(tmp_path, [line]).get("WEB_CONCURRENCY") == workers

@@ -10,6 +10,7 @@ from pathlib import Path
 from shutil import which
 from typing import Final, NamedTuple
 
+from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.detection import detect_start_command
 from swarmbus.features.applications.detection.manifests.model import DeclaredProcess
 from swarmbus.features.applications.detection.node_workspaces import find_enclosing_workspace
@@ -17,6 +18,7 @@ from swarmbus.kit.errors import InvalidArgument, Problem
 from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.previous_release.linked_paths import split_links
+from swarmbus.kit.model.published_addresses import HTTP_PORTS
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import RELEASE, escape_template
@@ -46,6 +48,8 @@ _EXAMPLES: Final = """\
 #     volumes: ["data:/data"]
 # and at the end of this file:
 #     volumes: {data: {}}"""
+_SHUTDOWN_PERIOD: Final = "30s"
+"""Heroku's limit, on which programs rely: Sidekiq returns unfinished jobs to their queue only after 25 seconds."""
 _LINE: Final = re.compile(r"([A-Za-z0-9_-]+)\s*:\s*(\S.*)")
 _SHELL: Final = ("sh", "-c", 'exec "$(command -v bash || echo sh)" -c "$1"', "sh")
 """Runs the next argument with bash, as Heroku does, or with sh on a node that has no bash."""
@@ -98,6 +102,16 @@ def read_procfile_lines(directory: Path) -> dict[str, str]:
     """Return the lines of a directory's Procfile by name, or none without that file. Raises InvalidArgument."""
     file = directory / PROCFILE
     return read_procfile(read_user_file(file, "deploy")) if file.exists() else {}
+
+
+def choose_concurrency(directory: Path, commands: Iterable[str]) -> dict[str, str]:
+    """Return Heroku's default for a Procfile that runs Gunicorn, whose single worker serves one request at a time.
+
+    Other servers don't need it, and more workers would split the state that their applications keep in memory.
+    """
+    tokens = list_command_tokens(directory, commands) if (directory / PROCFILE).exists() else frozenset()
+    is_serial = "gunicorn" in tokens and tokens.isdisjoint({"--threads", "--worker-class", "-k"})
+    return {"WEB_CONCURRENCY": "2"} if is_serial else {}
 
 
 def read_build_command(directory: Path) -> str:
@@ -193,6 +207,15 @@ def _build_access_labels(spec: ServiceSpec, target: int) -> dict[str, str]:
     return {f"{LABELS}{target}.{name}": value for name, value in options.items()}
 
 
+def _render_port(target: int, current: ServiceSpec | None) -> str:
+    """Return the port of ``web``. The gateway parses its requests, so that it passes no idle connection to a task."""
+    options = [effective_port(x, current.annotations.labels).ingress for x in current.endpoint.ports] if current else []
+    # An image can serve another protocol. On an HTTP port, ``proxy-from`` no longer accepts the PROXY protocol.
+    if target not in HTTP_PORTS or any(each.proxy_from and each.http is None for each in options):
+        return f'"{target}"'
+    return f"{{target: {target}, x-ingress: {{http: true, drain: {_SHUTDOWN_PERIOD}}}}}"
+
+
 def _format_yaml(value: object) -> str:
     """Return a value as one line of a stack file, in which it isn't interpolated."""
     text = json.dumps(value, ensure_ascii=False).replace("$", "$$")
@@ -238,14 +261,18 @@ def render_stack_file(
         runtime = f'environment: {{PORT: "{port}"}}' if container_port else "x-driver: process"
         source = _render_source_keys(process_type, None if container_port else declared)
         lines += [f"  {process_type}:", *(f"    {each}" for each in (runtime, *source))]
+        # Without an init process, a container's program that has no handler ignores SIGTERM, and so uses the whole
+        # period at each release. An image's own command gets neither, because it can require PID 1.
         if container_port and process_type != WEB and isinstance(processes, Mapping):
-            lines += [f"    entrypoint: {_format_yaml(['sh', '-c', processes[process_type]])}"]
+            lines += [f"    entrypoint: {_format_yaml(['sh', '-c', processes[process_type]])}", "    init: true"]
+        if not container_port or process_type != WEB:
+            lines += [f"    stop_grace_period: {_SHUTDOWN_PERIOD}"]
+        current = (deployed or {}).get(process_type)
         if process_type == WEB:
             lines += [
-                f'    ports: ["{port}"]',
+                f"    ports: [{_render_port(port, current)}]",
                 f'    healthcheck: {{test: [TCP, "{port}"], interval: 2s, start_period: 60s}}',
             ]
-        current = (deployed or {}).get(process_type)
         for extension in list_service_extensions():
             if current and (rendered := extension.render(current)):
                 lines += [f"    {extension.key}: {rendered}"]

@@ -43,6 +43,7 @@ from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.features.applications.builders.toolchain import BuildCommand, BuildRequest, Toolchain
 from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
+from swarmbus.features.applications.detection.procfile import choose_concurrency
 from swarmbus.features.applications.detection.static_site import detect_mkdocs_site
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.text import format_count, format_names
@@ -149,7 +150,7 @@ def _build_with_extras(
         warnings=tuple(dict.fromkeys(warnings)),
         advice=advice,
         runtimes={} if is_site else {architecture: (tree,) for architecture, tree in trees.items()},
-        task_env=env,
+        task_env=env | choose_concurrency(request.directory, request.start_commands),
         build_env=env,
         build_path=(local / "bin",) if local else (),
         install_commands=first,
