@@ -311,6 +311,12 @@ def test_task_output_shows_preemption_reason_and_generic_resources() -> None:
     assert "fpga: 1" in page
 
 
+def test_task_row_shows_kill() -> None:
+    task = replace(tasks()[0], status=replace(tasks()[0].status, state=TaskState.SHUTDOWN, exit_code=137))
+    (row,) = build_task_rows([task], names={WEB: "web"}, nodes=NODES, now=NOW, no_trunc=False)
+    assert "Shutdown (killed)" in format_table_lines(TASK_HEADER, [row])[1]
+
+
 def test_tasks_on_unreachable_nodes_do_not_count_as_running() -> None:
     status = ServiceStatus(service_id=WEB, running=3, desired=3, completed=0, unknown=2)
     ((_, _, _, replicas, *_),) = build_service_rows([service()], [status], no_trunc=False)

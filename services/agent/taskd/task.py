@@ -350,6 +350,9 @@ class Task:
             self._host.loop.call_at(min(self.kill_at, now + self._sweep_delay_s), self._wait_for_remaining_processes)
             self._sweep_delay_s = min(2 * self._sweep_delay_s, _SWEEP_LAST_S)
             return
+        if self.kill_at is not None and now >= self.kill_at:
+            # The status of a startup script that exited on the stop signal would hide that its server was killed.
+            self._outcome = records.Exit(signal=signal.SIGKILL, at=time.time())
         if self._kill_timer is not None:
             self._kill_timer.cancel()
         self._sweep_delay_s = _SWEEP_FIRST_S

@@ -16,7 +16,7 @@ from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.states import Availability, PublishMode, Reachability, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
 from swarmbus.kit.model.status.short_references import SHORT_ID
-from swarmbus.kit.model.status.status_reasons import get_wait_message
+from swarmbus.kit.model.status.status_reasons import get_wait_message, was_killed
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.image_names import format_image, split_image
 from swarmbus.kit.model.syntax.time_format import format_time_ago
@@ -205,6 +205,8 @@ def _format_task_state_cell(task: Task, node_states: Mapping[NodeId, str], now: 
     state, node_state = task.status.state, node_states.get(task.node_id) if task.node_id else None
     if node_state and TaskState.ASSIGNED <= state <= TaskState.RUNNING:
         return TableCell(f"Node {node_state}, was {state.name.lower()}", TextStyle.WAITING)
+    if was_killed(task.status):
+        return TableCell(f"Shutdown (killed) {format_time_ago(task.status.timestamp, now)}", TextStyle.WAITING)
     return TableCell(
         f"{state.name.capitalize()} {format_time_ago(task.status.timestamp, now)}", get_task_state_style(state)
     )

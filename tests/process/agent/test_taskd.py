@@ -91,9 +91,10 @@ def test_missing_working_directory_exits_with_125() -> None:
     run(work)
 
 
-def test_task_is_killed_after_grace_period_when_stop_signal_is_ignored() -> None:
+@pytest.mark.parametrize("wrapper", ["{}", 'sh -c "{}"; echo never'], ids=["main", "child"])
+def test_task_is_killed_after_grace_period_when_stop_signal_is_ignored(wrapper: str) -> None:
     async def work(harness: TaskdHarness) -> None:
-        await harness.client.start(harness.shell("stubborn", f"trap '' TERM; echo armed; {FOREVER}"))
+        await harness.client.start(harness.shell("stubborn", wrapper.format(f"trap '' TERM; echo armed; {FOREVER}")))
         await eventually(lambda: "armed" in harness.log("stubborn"))
         loop = asyncio.get_running_loop()
         started = loop.time()

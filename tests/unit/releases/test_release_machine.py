@@ -22,12 +22,13 @@ from swarmbus.kit.model.specs import (
     Dependency,
     EndpointSpec,
     Global,
+    NodeSpec,
     PortConfig,
     RestartPolicy,
     ServiceSpec,
     UpdateConfig,
 )
-from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateOrder, UpdateState
+from swarmbus.kit.model.states import Availability, RestartCondition, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.state.transaction import build_update_op
 from tests.support.seeds import SEED
@@ -340,3 +341,22 @@ def test_port_check_goes_to_newest_task() -> None:
     assert leader.run() is ReleaseState.SUCCEEDED
     (new,) = {each.id for each in swarm.running()} - {warm.id}
     assert leader.probed == [warm.id, new, new]
+
+
+@pytest.mark.parametrize(("exit_code", "is_reported"), [(137, True), (0, False)])
+def test_release_waits_for_old_task_and_reports_its_kill(exit_code: int, is_reported: bool) -> None:
+    def stop_slowly() -> None:
+        task = swarm.state.tasks[old.id]
+        if swarm.now > started_at + 30 and task.status.state is TaskState.RUNNING:
+            swarm.end_task(task, TaskState.SHUTDOWN, exit_code=exit_code)
+
+    update = UpdateConfig(order=UpdateOrder.START_FIRST)
+    swarm = start(a_service_spec(update=update))
+    (old,), started_at = swarm.running(), swarm.now
+    swarm.responsive_nodes.discard(old.node_id)
+    swarm.change_node(old.node_id, spec=NodeSpec(availability=Availability.PAUSE))
+    leader = Leader(swarm, a_service_spec(update=update, image="v2"), is_app=True)
+    leader.on_pause = stop_slowly
+    assert leader.run() is ReleaseState.SUCCEEDED
+    assert 30 < swarm.now - started_at < 35
+    assert any(f"task {old.id} of web was killed" in each for each in leader.notes) is is_reported

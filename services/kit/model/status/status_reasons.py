@@ -14,6 +14,8 @@ from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.reasons import NO_REASON, Reason, ReasonCode, UpdateReason
 from swarmbus.kit.model.status.status_text import NODE_FORMATS, SHUTDOWN_FORMATS, WAIT_FORMATS
 
+_KILLED_EXIT_CODE = 137
+
 
 def get_status_reason(status: TaskStatus) -> Reason:
     """Return a task's error, or else its wait or its progress."""
@@ -23,6 +25,11 @@ def get_status_reason(status: TaskStatus) -> Reason:
 def lacked_disk_space(status: TaskStatus) -> bool:
     """Return whether a task was rejected because its node had no space for its files. Another node might have some."""
     return get_status_reason(status).code is ReasonCode.NO_DISK_SPACE
+
+
+def was_killed(status: TaskStatus) -> bool:
+    """Return whether a task that the cluster stopped exited only through SIGKILL."""
+    return status.state is TaskState.SHUTDOWN and status.exit_code == _KILLED_EXIT_CODE
 
 
 def get_wait_message(status: TaskStatus) -> str:

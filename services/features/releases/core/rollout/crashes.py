@@ -43,7 +43,7 @@ class CrashCount:
 
     def __init__(self, spec: ServiceSpec, plan: ReleasePlan, step: ReleaseStep, since: float) -> None:
         self._spec = spec
-        self._since = since
+        self.since = since
         self._is_app = plan.is_app
         self._crashes_max = CRASHES_MAX if plan.is_app or step.verb is PlanAction.UPDATE else ATTEMPTS_MAX
         self._deadline_s = limits.get_recovery_deadline(spec, plan)
@@ -81,7 +81,7 @@ class CrashCount:
 
     def update(self, now: float, tasks: Iterable[Task]) -> list[Task]:
         """Count the crashes among the tasks of the current version, and return the new ones."""
-        ended = (each for each in tasks if each.status.state.terminal and each.status.applied_at >= self._since)
+        ended = (each for each in tasks if each.status.state.terminal and each.status.applied_at >= self.since)
         new = sorted((each for each in ended if each.id not in self._seen), key=lambda each: each.meta.created_at)
         self._seen.update(each.id for each in new)
         self.has_early_exit |= any(self._is_early_recycle(each) for each in new)

@@ -56,7 +56,7 @@ from swarmbus.kit.model.status.health_summary import format_occurrence_count
 from swarmbus.kit.model.status.issues import describe_finding
 from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.status.reasons import ReasonCode
-from swarmbus.kit.model.status.status_reasons import get_update_reason
+from swarmbus.kit.model.status.status_reasons import get_update_reason, was_killed
 from swarmbus.kit.model.workloads.completion import Completion, get_completion
 from swarmbus.kit.model.workloads.scaling import get_canary_status, is_asleep
 
@@ -601,7 +601,14 @@ class ServiceRelease:
         if problem and self.is_new and now - state.checks.passed_at < limit_s:
             self._report_wait(state.checks, problem)
             return
-        self._out += map(Note, (*ports.report(), *self._list_warnings(state.version)))
+        stopped = (x for x in snapshot.tasks[self.name] if x.desired_state is TaskState.SHUTDOWN)
+        is_stopping = any(
+            x.status.state is TaskState.RUNNING and _get_node_state(snapshot, x) is NodeState.READY for x in stopped
+        )
+        if plan.is_app and is_stopping and now - state.converged_at < limits.OLD_TASKS_S:
+            self._report_wait(state.checks, "its old tasks to finish their work")  # Only their exit shows a kill.
+            return
+        self._out += map(Note, (*ports.report(), *self._list_warnings(state.version, snapshot)))
         if not problem:
             self.accept()
         elif self.is_new:
@@ -630,7 +637,15 @@ class ServiceRelease:
             self._out += map(Note, state.ports.report())
             self.state = Restored(state.version, state.progress)
 
-    def _list_warnings(self, version: Version) -> Iterator[str]:
+    def _list_warnings(self, version: Version, snapshot: Snapshot) -> Iterator[str]:
+        container = version.service.spec.task.container
+        for task in snapshot.tasks[self.name]:
+            is_own = task.status.applied_at >= version.crashes.since
+            if is_own and was_killed(task.status) and not container.stop_signal.endswith("KILL"):
+                yield (
+                    f"warning: task {task.id} of {self.name} was killed, because it still ran "
+                    f"{container.stop_grace_period_s:g} s after its stop signal"
+                )
         if total := version.crashes.total:
             yield f"warning: {self.name} failed {format_occurrence_count(total)}, and has recovered; see `swarmctl service ps {self.name}`"
         if version.crashes.has_early_exit:
