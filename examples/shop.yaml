@@ -8,7 +8,7 @@
 # To use containers, replace `x-driver: process` and `command` with `image`.
 x-server: &server
   x-driver: process
-  command: ["sh", "-c", "cd $$SWARMBUS_CONFIGS_DIR && exec python3 -m http.server {{.Task.Port}}"]
+  command: ["sh", "-c", "cd $$SWARMBUS_CONFIGS_DIR && exec python3 -m http.server --bind $$LISTEN_HOST {{.Task.Port}}"]
   configs: [greeting]
   healthcheck:
     test: python3 -c 'import os, urllib.request as r; r.urlopen("http://127.0.0.1:" + os.environ["PORT"])'

@@ -3,12 +3,12 @@
 #     swarmctl stack deploy -c examples/web.yaml web
 #     curl 127.0.0.1:8080
 #
-# `x-driver: process` runs the command directly on the host. Each task gets its own port, available as {{.Task.Port}}
-# and in the PORT environment variable. Published port 8080 on every node routes to all tasks.
+# `x-driver: process` runs the command directly on the host. Each task gets its own address and port, in the
+# variables LISTEN_HOST and PORT. Published port 8080 on every node routes to all tasks.
 services:
   web:
     x-driver: process
-    command: ["python3", "-m", "http.server", "{{.Task.Port}}"]
+    command: ["sh", "-c", "exec python3 -m http.server --bind $$LISTEN_HOST $$PORT"]
     ports:
       - "8080:80"
     deploy:

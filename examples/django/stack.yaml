@@ -24,7 +24,7 @@ services:
 
   web:
     <<: *app
-    command: gunicorn mysite.wsgi --bind 0.0.0.0:{{.Task.Port}}
+    command: sh -c 'exec gunicorn mysite.wsgi --threads 4 --bind $$LISTEN_HOST:$$PORT'
     ports: ["8000:80"]
     healthcheck: {test: [TCP, "80"], interval: 2s, start_period: 60s}
     deploy: {replicas: 2, update_config: {order: start-first, failure_action: rollback}}

@@ -31,4 +31,4 @@ class Page(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
 
-ThreadingHTTPServer(("", int(os.environ["PORT"])), Page).serve_forever()
+ThreadingHTTPServer((os.environ["LISTEN_HOST"], int(os.environ["PORT"])), Page).serve_forever()

@@ -31,4 +31,4 @@ class Page(BaseHTTPRequestHandler):
 
 
 ThreadingHTTPServer.request_queue_size = 1024
-ThreadingHTTPServer(("", int(os.environ["PORT"])), Page).serve_forever()
+ThreadingHTTPServer((os.environ["LISTEN_HOST"], int(os.environ["PORT"])), Page).serve_forever()

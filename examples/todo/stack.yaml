@@ -6,7 +6,7 @@ services:
   web:
     x-driver: process
     build: .
-    command: gunicorn app:app --preload --bind 0.0.0.0:{{.Task.Port}}
+    command: sh -c 'exec gunicorn app:app --preload --threads 4 --bind $$LISTEN_HOST:$$PORT'
     ports: ["8080:80"]
     depends_on: [db] # sets DATABASE_URL
     healthcheck: {test: [TCP, "80"], interval: 2s, start_period: 60s}

@@ -142,6 +142,8 @@ class TaskBundle:
 
     A driver mounts the socket's directory, because a restarted agent replaces the socket.
     """
+    is_for_local_gateway: bool = False
+    """Whether only the node's own gateway connects to the task's ports, although no firewall closes them."""
 
     @property
     def id(self) -> TaskId:

@@ -13,6 +13,7 @@ that needs one before then waits (``MissingDependency``).
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 
 from msgspec import Struct
@@ -20,11 +21,11 @@ from msgspec.structs import replace
 
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle, build_bundle
 from swarmbus.kit.errors import Unavailable
-from swarmbus.kit.messages.session import AssignedTask, Assignments
+from swarmbus.kit.messages.session import AssignedTask, Assignments, PortAccess
 from swarmbus.kit.model.ids import SpecVersionId, TaskId, VolumeId, build_spec_version_id
 from swarmbus.kit.model.objects import Config, Network, Secret, SpecVersion, Task
 from swarmbus.kit.model.security.stored_logins import get_secret_auth
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.states import PublishMode, TaskState
 
 
 class MissingDependency(Unavailable):
@@ -187,7 +188,7 @@ class AssignmentTracker:
             raise MissingDependency(
                 f"the task is waiting for the manager to send its dependencies: {', '.join(missing)} not delivered yet"
             )
-        return build_bundle(
+        bundle = build_bundle(
             task,
             spec,
             node,
@@ -196,6 +197,11 @@ class AssignmentTracker:
             volume_paths=paths,
             networks=tuple(self._networks[target] for target in targets),
         )
+        access = self._assigned[task.id].port_access if task.id in self._assigned else {}
+        is_routed = all(each.publish_mode is PublishMode.INGRESS for each in bundle.ports)
+        if access and is_routed and PortAccess.LISTED not in access.values():
+            return dataclasses.replace(bundle, is_for_local_gateway=True)
+        return bundle
 
     def _apply_dependencies(self, message: Assignments) -> None:
         if message.full:

@@ -17,7 +17,6 @@ from swarmbus.agent.shell.port_locator import PortLocator
 from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.states import LogStream
-from swarmbus.kit.runtime.host.local_address import LOOPBACK
 
 CONNECT_TIMEOUT_S = 10.0
 
@@ -42,20 +41,9 @@ async def open_exec_session(controller: api.Controller, action: messages.Act, no
                 controller, api.Command(argv=("tar", "-C", path, "-xf", "-"), input=True)
             )
         case messages.ForwardPort(port=port):
-            return await _open_port_session(PortLocator(node_addr), port, await controller.inspect())
+            return await PortLocator(node_addr).connect(port, await controller.inspect(), PortForwardSession.open)
         case messages.Measure():
             raise AssertionError("cannot open an exec session for a task statistics request")
-
-
-async def _open_port_session(locator: PortLocator, port: str, observed: api.Observed) -> api.ExecSession:
-    """Connect as a gateway does, which also reaches a native process that listens only on loopback."""
-    host, number = await locator.locate(port, observed)
-    try:
-        return await PortForwardSession.open(host, number)
-    except api.Failed:
-        if not await locator.may_listen_on_loopback(host, number, observed):
-            raise
-    return await PortForwardSession.open(LOOPBACK, number)
 
 
 def _build_exec_command(action: messages.RunCommand) -> api.Command:

@@ -215,8 +215,7 @@ class HealthProber:
     async def _connect_to_task_port(
         self, port: str, observed: api.Observed
     ) -> AsyncGenerator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-        host, number = await self._ports.locate(port, observed)
-        reader, writer = await asyncio.open_connection(host, number)
+        reader, writer = await self._ports.connect(port, observed, asyncio.open_connection)
         try:
             yield reader, writer
         finally:

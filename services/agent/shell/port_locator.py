@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
 from swarmbus.agent.core.driver_results import Observed
 from swarmbus.agent.core.probes import InvalidHealthCheck, find_port
+from swarmbus.agent.drivers.api import Failed
 from swarmbus.agent.taskd.processes import all_pids, find_descendant_pids, read_proc_stat
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.port_owners import list_listening_sockets
@@ -32,30 +34,37 @@ class PortLocator:
         They are cached because verification scans all processes, which is too slow to do for every health check.
         """
 
-    async def locate(self, port: str, observed: Observed) -> tuple[str, int]:
-        """Return the host and number of a port, given by name or number. Raises InvalidHealthCheck if it isn't the task's."""
+    async def connect[T](self, port: str, observed: Observed, dial: Callable[[str, int], Awaitable[T]]) -> T:
+        """Connect to a port, given by name or number. Raises InvalidHealthCheck if it isn't the task's.
+
+        Like a gateway, this also reaches a native process that listens only on loopback.
+        """
         host, number, is_assigned = find_port(port, observed, self._node_addr)
         # Check that the task itself listens on the port, unless the driver reports no PID (which is optional). Skipping
         # the check is safe, because only admins can use drivers that put tasks on the host's network.
-        if not is_assigned and observed.pid and (observed.pid, number) not in self._verified:
-            if not await asyncio.to_thread(_may_be_listening_on_port, observed.pid, number):
-                raise InvalidHealthCheck(f"the task isn't listening on port {number}")
+        if not is_assigned and observed.pid and not await self._owns_port(observed.pid, number):
+            raise InvalidHealthCheck(f"the task isn't listening on port {number}")
+        try:
+            return await dial(host, number)
+        except OSError, Failed:
+            if host != self._node_addr or not observed.pid or not await self._owns_port(observed.pid, number):
+                raise
+        return await dial(LOOPBACK, number)
+
+    async def _owns_port(self, pid: int, number: int) -> bool:
+        if (pid, number) not in self._verified:
+            if not await asyncio.to_thread(_may_be_listening_on_port, pid, number):
+                return False
             if len(self._verified) >= VERIFIED_MAX:
                 self._verified.clear()
-            self._verified.add((observed.pid, number))
-        return host, number
-
-    async def may_listen_on_loopback(self, host: str, number: int, observed: Observed) -> bool:
-        """Return whether a task that refused a connection to the node's address owns that port on another address."""
-        if host != self._node_addr or host == LOOPBACK or not observed.pid:
-            return False
-        return await asyncio.to_thread(_may_be_listening_on_port, observed.pid, number)
+            self._verified.add((pid, number))
+        return True
 
 
 def list_listening_ports(pid: int) -> list[int]:
-    """Return the TCP ports of this network namespace that a process or its descendants listen on."""
+    """Return the TCP ports that a process or its descendants listen on, in the network namespace of that process."""
     opened = {*list_open_files(Path("/proc", str(each))) for each in (pid, *find_descendant_pids(pid))}
-    return sorted({number for number, socket in list_listening_sockets("tcp") if socket in opened})
+    return sorted({number for number, socket in list_listening_sockets("tcp", pid) if socket in opened})
 
 
 def _may_be_listening_on_port(pid: int, port: int) -> bool:

@@ -14,6 +14,7 @@ from contextlib import aclosing
 from ipaddress import IPv4Address
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
@@ -378,10 +379,10 @@ def test_container_reaches_host_ports_only_on_host_network(engine: DockerEngine,
             offline, on_host = [await node.task("sleep 999", options={"network": name}) for name in ("none", "host")]
             for controller in (offline, on_host):
                 await prepare_and_start(controller)
-            ports = PortLocator("127.0.0.1")
+            ports, dial = PortLocator("127.0.0.1"), AsyncMock(side_effect=lambda *address: address)
             with pytest.raises(InvalidHealthCheck, match="it has no network"):
-                await ports.locate("8000", await offline.inspect())
-            assert await ports.locate("8000", await on_host.inspect()) == ("127.0.0.1", 8000)
+                await ports.connect("8000", await offline.inspect(), dial)
+            assert await ports.connect("8000", await on_host.inspect(), dial) == ("127.0.0.1", 8000)
 
     run_async(scenario())
 

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
+import socket
+import subprocess
 import time
 from pathlib import Path
 from typing import cast
@@ -11,7 +14,7 @@ from typing import cast
 import msgspec
 import pytest
 
-from swarmbus.agent.core.probes import HttpProbe
+from swarmbus.agent.core.probes import HttpProbe, TcpProbe
 from swarmbus.agent.drivers.api import Controller, Failed, Observed, Rejected
 from swarmbus.agent.drivers.fake import FakeController
 from swarmbus.agent.shell.health import HealthProber
@@ -19,7 +22,7 @@ from swarmbus.kit.errors import DeadlineExceeded, Details, ErrorReason, Unavaila
 from swarmbus.kit.messages.logs import LogOptions, LogRequest
 from swarmbus.kit.messages.session import Assignments, SessionMessage
 from swarmbus.kit.model.ids import NodeId, SecretId, SubscriptionId
-from swarmbus.kit.model.objects import ManagerPeer, Secret, TaskStatus
+from swarmbus.kit.model.objects import ManagerPeer, PortStatus, Secret, TaskStatus
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -292,6 +295,16 @@ def test_health_check_accepts_fragmented_response() -> None:
             await served.wait()
 
     run_async(scenario())
+
+
+def test_health_check_reaches_task_that_listens_only_on_loopback() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = PortStatus(target_port=80, port=server.getsockname()[1], protocol="tcp")
+        observed = Observed(pid=os.getpid(), ports=(port,))
+        with subprocess.Popen(("cat",), stdin=subprocess.PIPE, pass_fds=[server.fileno()]):
+            assert not run_async(
+                HealthProber("127.0.0.2").probe(TcpProbe("80"), cast("Controller", None), observed, 10)
+            )
 
 
 def test_task_with_invalid_health_check_is_rejected(tmp_path: Path) -> None:

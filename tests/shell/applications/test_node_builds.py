@@ -422,6 +422,8 @@ def test_packages_are_not_uploaded_with_standalone_server(tmp_path: Path) -> Non
     files = package(scripts={"start": "node .output/server/index.mjs"})
     assert build_with_fake_npm(create_build_request(tmp_path, files, "npm start"))[1] == ["package.json"]
     assert "node_modules/.bin/acme" in build_with_fake_npm(create_build_request(tmp_path, {}, "npm start", "acme"))[1]
+    detected = "HOST=${LISTEN_HOST:-0.0.0.0} node .output/server/index.mjs"
+    assert build_with_fake_npm(create_build_request(tmp_path, {}, detected))[1] == ["package.json"]
 
 
 @pytest.mark.usefixtures("mirror")

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.agent.core.task_bundle import NodeFacts
 from swarmbus.agent.core.worker import (
@@ -13,7 +16,8 @@ from swarmbus.agent.core.worker import (
     RemoveAssignedTask,
     ResyncAssignments,
 )
-from swarmbus.kit.messages.session import AssignedTask, Assignments
+from swarmbus.agent.drivers.process.spec import PreparedTaskResources, build_taskd_spec
+from swarmbus.kit.messages.session import AssignedTask, Assignments, PortAccess
 from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Secret, SpecVersion, Task
 from swarmbus.kit.model.specs import (
@@ -21,12 +25,14 @@ from swarmbus.kit.model.specs import (
     ConfigReference,
     ConfigSpec,
     ContainerSpec,
+    EndpointSpec,
     FileTarget,
     Platform,
+    PortConfig,
     SecretReference,
     SecretSpec,
 )
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.states import PublishMode, TaskState
 from tests.support.fakes.scripted_dispatcher import NODE, make_spec, make_task, task_id
 
 NODE_FACTS = NodeFacts(id=NODE, hostname="h", platform=Platform())
@@ -134,3 +140,29 @@ def test_agent_does_not_run_task_that_leader_already_recorded_as_finished() -> N
     assert isinstance(change, ChangeDesiredState)
     assert change.task.desired_state is TaskState.SHUTDOWN
     assert worker.desired_state(over.id) is TaskState.SHUTDOWN
+
+
+@pytest.mark.parametrize(
+    ("access", "mode", "host"),
+    [
+        (PortAccess.MESH, PublishMode.INGRESS, "127.0.0.1"),
+        (PortAccess.RESTRICTED, PublishMode.INGRESS, "127.0.0.1"),
+        (PortAccess.LISTED, PublishMode.INGRESS, "0.0.0.0"),
+        (PortAccess.MESH, PublishMode.HOST, "0.0.0.0"),
+        (None, PublishMode.INGRESS, "0.0.0.0"),
+    ],
+)
+def test_native_process_listens_on_loopback_when_only_its_gateway_connects(
+    access: PortAccess | None, mode: PublishMode, host: str
+) -> None:
+    spec = replace(make_spec(), endpoint=EndpointSpec(ports=(PortConfig(target_port=80, publish_mode=mode),)))
+    worker, assigned = (
+        AssignmentTracker(),
+        AssignedTask(task=make_task(), port_access={"80/tcp": access} if access else {}),
+    )
+    worker.apply(Assignments(full=True, applies_to=0, results_in=1, tasks=(assigned,), specs=(spec,)))
+    bundle = worker.build_task_bundle(make_task(), spec, NODE_FACTS)
+    assert (
+        f"LISTEN_HOST={host}"
+        in build_taskd_spec(bundle, (), PreparedTaskResources(task_dir=Path("/"), work_dir=Path("/"), files={})).env
+    )

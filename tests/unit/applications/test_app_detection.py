@@ -33,8 +33,8 @@ MANAGE = "import os, django\nos.environ.setdefault('DJANGO_SETTINGS_MODULE', 'sh
 DJANGO = {"manage.py": MANAGE, "shop/wsgi.py": "", "shop/asgi.py": "", "other/wsgi.py": ""}
 SQLITE = "DATABASES = {\n    'default': {'ENGINE': 'django.db.backends.sqlite3'},\n}\nDEBUG = os.getenv('DEBUG')\n"
 NO_DOCKER = "no node runs Docker"
-BIND = "--bind 0.0.0.0:$PORT --threads 4"
-HOST = "--host 0.0.0.0 --port $PORT"
+BIND = "--bind ${LISTEN_HOST:-0.0.0.0}:$PORT --threads 4"
+HOST = "--host ${LISTEN_HOST:-0.0.0.0} --port $PORT"
 
 
 GO = {"go.mod": "module example.org/shop/v2\n"}
@@ -87,7 +87,7 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
         ({"app.py": FLASK + "def broken(:\n", "tool.py": FLASK}, f"gunicorn app:app {BIND}"),
         (
             {"app.py": FLASK, "requirements.txt": "waitress\n# gunicorn"},
-            "waitress-serve --port $PORT ${FORWARDED_ALLOW_IPS:+--trusted-proxy=* --trusted-proxy-headers=x-forwarded-proto} app:app",
+            "waitress-serve --host ${LISTEN_HOST:-0.0.0.0} --port $PORT ${FORWARDED_ALLOW_IPS:+--trusted-proxy=* --trusted-proxy-headers=x-forwarded-proto} app:app",
         ),
         ({"app.py": FLASK, "main.py": "from app import app\nimport views"}, f"gunicorn main:app {BIND}"),
         ({"blog/__init__.py": FACTORY}, f"gunicorn 'blog:create_app()' {BIND}"),
@@ -105,7 +105,7 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
         ({"app.py": FLASK} | package("vite", start="vite", build="vite build"), f"gunicorn app:app {BIND}"),
         (package("express", start="node ."), "npm start"),
         (package("express") | {"index.js": "app.listen(port)", "public/index.html": ""}, "node index.js"),
-        (package("next", start="next dev", build="next build"), "next start"),
+        (package("next", start="next dev", build="next build"), "next start --hostname ${LISTEN_HOST:-0.0.0.0}"),
         (package("next", build="next build") | {"next.config.js": "{output: 'export'}"}, "swarmctl static out"),
         (package("vite", build="vite build") | {"index.html": ""}, "swarmctl static dist --spa"),
         (
@@ -141,15 +141,21 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
         (package("vite", "express", start="node vite-server.js", build="vite build"), "npm start"),
         ({"index.html": "", "docs/index.html": ""} | package(lint="eslint"), "swarmctl static ."),
         ({"public/index.html": ""}, "swarmctl static public"),
-        (package("vite", "@sveltejs/kit", "@sveltejs/adapter-auto", build="vite build"), "node build"),
+        (
+            package("vite", "@sveltejs/kit", "@sveltejs/adapter-auto", build="vite build"),
+            "HOST=${LISTEN_HOST:-0.0.0.0} node build",
+        ),
         (package("@sveltejs/adapter-auto", "@sveltejs/adapter-static", build="vite build"), "swarmctl static build"),
         (package("hono", dev="bun run --hot src/index.ts"), "bun run src/index.ts"),
         (
             package("next", start="next start") | {"next.config.js": "{output: 'standalone'}", "yarn.lock": ""},
-            "HOSTNAME=0.0.0.0 node .next/standalone/server.js",
+            "HOSTNAME=${LISTEN_HOST:-0.0.0.0} node .next/standalone/server.js",
         ),
         (package("grammy", start="node .") | {"index.js": "listen(process.env.PORT)"}, "npm start"),
-        (package("discord.js", "vite", "@sveltejs/adapter-node", build="vite build"), "node build"),
+        (
+            package("discord.js", "vite", "@sveltejs/adapter-node", build="vite build"),
+            "HOST=${LISTEN_HOST:-0.0.0.0} node build",
+        ),
         (package("grammy", "vite", start="react-router-serve build/server/index.js"), "npm start"),
         (package("grammy", start="bun a.ts") | {"a.ts": "Bun.serve({fetch})"}, "npm start"),
         ({"bot.py": "web.run_app(app, port=os.environ['PORT'])"}, "python3 bot.py"),
@@ -159,11 +165,11 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
         ({"index.html": "", "vendor/pdf.js": "require('http')", "node_modules/a/a.py": ""}, "swarmctl static ."),
         (
             {"requirements.txt": "", "streamlit_app.py": "import streamlit as st", "plots.py": "import streamlit"},
-            "streamlit run streamlit_app.py --server.port $PORT --server.address 0.0.0.0 --server.headless true",
+            "streamlit run streamlit_app.py --server.port $PORT --server.address ${LISTEN_HOST:-0.0.0.0} --server.headless true",
         ),
         (
             {"requirements.txt": "", "app.py": "import gradio as gr\ndemo.launch()"},
-            "GRADIO_SERVER_NAME=0.0.0.0 GRADIO_SERVER_PORT=$PORT python3 app.py",
+            "GRADIO_SERVER_NAME=${LISTEN_HOST:-0.0.0.0} GRADIO_SERVER_PORT=$PORT python3 app.py",
         ),
         ({"mkdocs.yml": "site_name: a", "docs/requirements.txt": "", "requirements.txt": ""}, "swarmctl static site"),
         ({"static.json": '{"root": "web/", "routes": {"/**": "index.html"}}'}, "swarmctl static web/ --spa"),
@@ -177,7 +183,7 @@ def package(*dependencies: str, **scripts: str) -> dict[str, str]:
         ),
         (
             {"app.py": f"monkey.patch_all()\n{FLASK}", "requirements.txt": "gevent"},
-            "gunicorn app:app --bind 0.0.0.0:$PORT --worker-class gevent",
+            "gunicorn app:app --bind ${LISTEN_HOST:-0.0.0.0}:$PORT --worker-class gevent",
         ),
         (GO | {"main.go": MAIN, "cmd/tool/main.go": MAIN, "static/index.html": ""}, "bin/shop"),
         (GO | {"gen.go": f"//go:build ignore\n{MAIN}", "cmd/web/a.go": MAIN, "cmd/tool/a.go": MAIN}, "bin/web"),
@@ -259,8 +265,7 @@ def test_sveltekit_is_deployed_only_after_its_configuration_imports_node_adapter
         expected = f"run `pnpm add -D {adapters[1]}`, and import the adapter from that package in {config}"
         assert caught.value.problems[0].hint == expected
     found = detect_app_definition(write_files(tmp_path, {config: files[config].replace(*adapters)}), NO_DOCKER)
-    assert found.programs == {"web": "node build"}
-    assert "ORIGIN" in found.notes[-1]
+    assert found.programs == {"web": "HOST=${LISTEN_HOST:-0.0.0.0} node build"}
 
 
 @pytest.mark.parametrize(("kit", "version"), [("^1.20.4", "@1"), ("^2.52.2", "@5"), ("^3.0.0", ""), ("latest", "")])
@@ -348,7 +353,7 @@ def test_dockerfile_takes_precedence_only_when_docker_is_available(tmp_path: Pat
     text = render_stack_file("shop", found.programs, {}, found.container_port, deployed=None)
     file = parse_stack_files([(str(tmp_path / found.file), text)], "", {}, reader=LOCAL_FILES)
     (web,) = file.services
-    assert (web.task.driver, web.task.container.env) == ("docker", ("PORT=3000",))
+    assert (web.task.driver, web.task.container.env) == ("docker", ("PORT=3000", "FORWARDED_ALLOW_IPS=*"))
     assert web.endpoint.ports[0].target_port == 3000
     assert file.builds["shop_web"].dockerfile.list_docker_args() == (str(tmp_path),)
 

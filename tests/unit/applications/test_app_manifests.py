@@ -192,7 +192,10 @@ def test_compound_statements_run_unchanged_as_one_line(tmp_path: Path) -> None:
         ("gunicorn a:b", "gunicorn a:b"),
         ("gunicorn -b ':8000' a:b", "gunicorn -b :$PORT a:b"),
         ("next start -p 10000", "next start -p $PORT"),
-        ("mkdir -p 1\n.venv/bin/uvicorn a:b \\\n--port=80", "mkdir -p 1 && uvicorn a:b  --port=$PORT --host 0.0.0.0"),
+        (
+            "mkdir -p 1\n.venv/bin/uvicorn a:b \\\n--port=80",
+            "mkdir -p 1 && uvicorn a:b  --port=$PORT --host ${LISTEN_HOST:-0.0.0.0}",
+        ),
         ("uvicorn a:b --host 0.0.0.0", "uvicorn a:b --host 0.0.0.0 --port $PORT"),
     ],
 )

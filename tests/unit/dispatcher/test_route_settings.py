@@ -377,3 +377,13 @@ def test_port_on_loopback_is_reached_only_through_its_gateway_on_unencrypted_mes
     harness.write(build_update_op(_replace(task, status=_replace(task.status, ports=(port,)))))
     harness.builder.refresh(harness.state)
     assert [each.is_private for each in harness.route().backends] == [True, False]
+
+
+def test_native_process_without_firewall_is_reached_only_through_its_gateway_on_unencrypted_mesh() -> None:
+    harness = Harness(IngressConfig(), TaskSpec(driver="process"))
+    harness.write(create(Cluster(id=ClusterId("c"), spec=ClusterSpec(ingress=ClusterIngressConfig(encrypted=False)))))
+    set_capabilities(harness, "n1", Role.MANAGER, NodeCapability.LOOPBACK_PORTS)
+    set_capabilities(harness, "n2", Role.MANAGER, *NodeCapability)
+    assert find_port_access(harness.state, harness.state.tasks[TaskId("t1")]) == {"80/tcp": PortAccess.MESH}
+    (route,) = RouteTableBuilder(harness.state).build_full_table().routes
+    assert [each.is_private for each in route.backends] == [True, False]

@@ -48,12 +48,14 @@ from swarmbus.kit.model.specs import ContainerSpec, FileTarget, Mount, Ulimit
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
+from swarmbus.kit.model.workloads.app_variables import LISTEN_HOST
 from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION, PROXY_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_problems, is_confined
 from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.model.workloads.runtime_images import build_runtime_env_vars
 from swarmbus.kit.runtime.dynamic_users import get_tasks_group_id, get_volumes_group_id
+from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, find_missing_capabilities
 from swarmbus.kit.runtime.package_prefix import PLACEHOLDER, PREFIX_DIRECTORY, PREFIX_VARIABLE
 
@@ -375,6 +377,7 @@ def _build_environment(
             variables["HOME"] = str(context.work_dir)
     variables |= build_installation_env_vars(container)
     variables |= build_port_env_vars(ports)
+    variables[LISTEN_HOST] = LOOPBACK if bundle.is_for_local_gateway and context.network is None else "0.0.0.0"  # noqa: S104 - a firewall closes the ports, or other hosts need them
     variables |= process_volumes.build_volume_env_vars(bundle)
     variables |= context.files
     if bundle.task_socket:

@@ -64,6 +64,8 @@ from swarmbus.kit.model.networking.sites import is_reached_by_tunnel
 from swarmbus.kit.model.specs import IngressConfig, PortConfig
 from swarmbus.kit.model.states import NodeState, Protocol, PublishMode, TaskState
 from swarmbus.kit.model.text import format_address
+from swarmbus.kit.model.typed_data.node_reports import has_capability
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.validate import PORT_MAX
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.leases import is_routed_to_holder
@@ -456,7 +458,7 @@ class RouteTableBuilder:
             is_tunneled = is_reached_by_tunnel(node)
             is_on_loopback = reported.address in LOOPBACK
             needs_gateway = is_port_restricted or is_tunneled or is_on_loopback or _is_on_own_network(task, reported)
-            is_private = self._ingress_config.encrypted or needs_gateway
+            is_private = self._ingress_config.encrypted or needs_gateway or _may_use_loopback(view, task, node)
             forwarded_port = get_forwarded_port(view, task, port) if is_private and target == port.target_port else 0
             yield Backend(
                 task_id=task.id,
@@ -674,6 +676,12 @@ def find_unrouted_port(task: objects.Task, ports: Iterable[PortConfig]) -> PortC
     reported = {(each.target_port, each.protocol) for each in task.status.ports if 0 < each.port <= PORT_MAX}
     ingress = (port for port in ports if port.publish_mode is PublishMode.INGRESS)
     return next((port for port in ingress if (port.target_port, port.protocol) not in reported), None)
+
+
+def _may_use_loopback(view: StoreView, task: objects.Task, node: objects.Node) -> bool:
+    """Return whether a task is a native process that can have a loopback address in ``LISTEN_HOST``."""
+    spec = get_task_spec(view, task)
+    return spec is not None and spec.task.driver == "process" and not has_capability(node, NodeCapability.TASK_FIREWALL)
 
 
 def _is_on_own_network(task: objects.Task, reported: objects.PortStatus) -> bool:

@@ -357,7 +357,7 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
         checks_registry=spec is not None and has_operator_registry(view, spec),
         used_directories={each.mount.source: each.use.since for each in directories},
         unpinned_directories=() if service is None else list_unpinned_sources(service),
-        port_access=find_port_access(view, task) if spec is not None and spec.task.driver == "docker" else {},
+        port_access=find_port_access(view, task),
     )
 
 

@@ -1,4 +1,4 @@
-"""Decides which ports of a container a node without a firewall for task ports binds to loopback."""
+"""Decides which of a task's ports are bound to loopback on a node without a firewall for task ports."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def find_port_access(view: StoreView, task: Task) -> dict[str, PortAccess]:
             found[key] = PortAccess.RESTRICTED
         elif published and is_listed_for_discovery(service.spec):
             found[key] = PortAccess.LISTED
-        elif is_encrypted or not published:  # The controls of an earlier version's target are unknown.
+        # The controls of an earlier version's target are unknown.
+        elif is_encrypted or not published or spec.task.driver == "process":
             found[key] = PortAccess.MESH
     return found
 

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from swarmbus.features.applications.detection.go import GO_MOD
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
 from swarmbus.features.applications.detection.source_tree import (
+    HOST,
     StartCommand,
     find_source_files,
     read_json_object,
@@ -56,9 +57,9 @@ _STATIC_BUILDERS: Final = (
 )
 """For each tool: its package, its name, its default output directory, and whether it builds a single page."""
 _SERVER_BUILDERS: Final = (
-    ("@astrojs/node", "Astro", "HOST=0.0.0.0 node dist/server/entry.mjs"),
-    ("nuxt", "Nuxt", f"node {NUXT_SERVER}"),
-    ("next", "Next.js", "next start"),
+    ("@astrojs/node", "Astro", f"HOST={HOST} node dist/server/entry.mjs"),
+    ("nuxt", "Nuxt", f"HOST={HOST} node {NUXT_SERVER}"),
+    ("next", "Next.js", f"next start --hostname {HOST}"),
 )
 _NODE_ADAPTER_VERSIONS: Final = {"1": "@1", "2": "@5"}
 """The last version of adapter-node for each earlier major version of SvelteKit."""
@@ -196,7 +197,7 @@ def _detect_server(directory: Path, package: NodePackage) -> list[StartCommand]:
         and start in {"", "next start"}
         and any((directory / each).exists() for each in LOCK_FILES)
     ):
-        return [StartCommand("Next.js", f"HOSTNAME=0.0.0.0 node {NEXT_SERVER}")]
+        return [StartCommand("Next.js", f"HOSTNAME={HOST} node {NEXT_SERVER}")]
     if (
         start.split()[:1] == ["nodemon"]
         and not package.depends_on("nodemon")
@@ -266,10 +267,7 @@ def split_build_script(package: NodePackage, commands: Iterable[str] | None) -> 
 
 def _build_sveltekit_command(directory: Path, package: NodePackage, adapter: str) -> StartCommand:
     if adapter in {"auto", "node"}:
-        warning = (
-            "SvelteKit rejects forms on a port without a host name until you run `swarmctl env set APP ORIGIN=URL`"
-        )
-        return StartCommand("SvelteKit", "node build", (warning,))
+        return StartCommand("SvelteKit", f"HOST={HOST} node build")
     kind = f"SvelteKit with adapter-{adapter}, which builds no Node.js server"
     return StartCommand(kind, "", is_certain=False, remedy=suggest_node_adapter(directory, package))
 

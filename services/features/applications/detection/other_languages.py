@@ -25,7 +25,7 @@ PROCFILE_EXAMPLES: Final = {
         "# and add to the build: && SECRET_KEY_BASE_DUMMY=1 RAILS_ENV=production bundle exec rails assets:precompile",
         "packages: ruby=3.3 c-compiler cxx-compiler make pkg-config",
         "build: bundle config set --local without development:test && bundle install",
-        "web: bundle exec puma -e production -p $PORT",
+        "web: bundle exec puma -e production -b tcp://${LISTEN_HOST:-0.0.0.0}:$PORT",
     ),
     "composer.json": (
         "# Commit composer.phar, from https://getcomposer.org/download. Without dependencies, omit it and the build.",
@@ -33,13 +33,13 @@ PROCFILE_EXAMPLES: Final = {
         "# php -S is a development server. It ignores .htaccess, and serves every file in that directory.",
         "packages: php=8",
         "build: php composer.phar install --no-dev",
-        "web: PHP_CLI_SERVER_WORKERS=4 php -d display_errors=0 -d log_errors=1 -S 0.0.0.0:$PORT -t public",
+        "web: PHP_CLI_SERVER_WORKERS=4 php -d display_errors=0 -d log_errors=1 -S ${LISTEN_HOST:-0.0.0.0}:$PORT -t public",
     ),
     "pom.xml": (
         "# Use the Java version in pom.xml.",
         "packages: openjdk=21 maven",
         "build: mvn -B -DskipTests package",
-        "web: java -Dserver.port=$PORT -jar target/*.jar",
+        "web: java -Dserver.address=${LISTEN_HOST:-0.0.0.0} -Dserver.port=$PORT -jar target/*.jar",
     ),
 }
 """The Procfile lines to suggest, by manifest."""

@@ -14,7 +14,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from swarmbus.features.applications.detection.source_tree import StartCommand, find_source_files, read_optional_text
+from swarmbus.features.applications.detection.source_tree import (
+    HOST,
+    StartCommand,
+    find_source_files,
+    read_optional_text,
+)
 
 DEPENDENCY_FILES: Final = (
     "requirements.txt",
@@ -104,7 +109,7 @@ def _detect_django(directory: Path, files: list[Path]) -> list[StartCommand]:
         modules = [each for each in modules if each.parts[0] == package] or modules
         found += [_build_django_command(directory, root, module, settings) for module in modules]
     if scripts and not found:
-        return [StartCommand("Django", "gunicorn PROJECT.wsgi --bind 0.0.0.0:$PORT", is_certain=False)]
+        return [StartCommand("Django", f"gunicorn PROJECT.wsgi --bind {HOST}:$PORT", is_certain=False)]
     return found
 
 
@@ -280,14 +285,14 @@ def _format_server_command(
     if not is_asgi:
         if "waitress" in dependencies and "gunicorn" not in dependencies:
             proxy = "${FORWARDED_ALLOW_IPS:+--trusted-proxy=* --trusted-proxy-headers=x-forwarded-proto}"
-            return f"waitress-serve --port $PORT {proxy} {'--call ' if is_factory else ''}{shlex.quote(target)}"
-        return f"gunicorn {called} --bind 0.0.0.0:$PORT --threads 4"
+            return f"waitress-serve --host {HOST} --port $PORT {proxy} {'--call ' if is_factory else ''}{shlex.quote(target)}"
+        return f"gunicorn {called} --bind {HOST}:$PORT --threads 4"
     if "uvicorn" not in dependencies:
         if "hypercorn" in dependencies:
-            return f"hypercorn {called} --bind 0.0.0.0:$PORT"
+            return f"hypercorn {called} --bind {HOST}:$PORT"
         if "daphne" in dependencies and not is_factory:
-            return f"daphne --bind 0.0.0.0 --port $PORT ${{FORWARDED_ALLOW_IPS:+--proxy-headers}} {called}"
-    return f"uvicorn {'--factory ' if is_factory else ''}{shlex.quote(target)} --host 0.0.0.0 --port $PORT"
+            return f"daphne --bind {HOST} --port $PORT ${{FORWARDED_ALLOW_IPS:+--proxy-headers}} {called}"
+    return f"uvicorn {'--factory ' if is_factory else ''}{shlex.quote(target)} --host {HOST} --port $PORT"
 
 
 def _detect_programs(directory: Path, files: list[Path]) -> list[StartCommand]:
@@ -299,10 +304,10 @@ def _detect_programs(directory: Path, files: list[Path]) -> list[StartCommand]:
         if imported & {each.lower() for each in _FRAMEWORKS}:
             continue
         if "streamlit" in imported:
-            line = f"streamlit run {name} --server.port $PORT --server.address 0.0.0.0 --server.headless true"
+            line = f"streamlit run {name} --server.port $PORT --server.address {HOST} --server.headless true"
             found[file] = StartCommand("Streamlit", line)
         elif "gradio" in imported and ".launch(" in text:
-            found[file] = StartCommand("Gradio", f"GRADIO_SERVER_NAME=0.0.0.0 GRADIO_SERVER_PORT=$PORT python3 {name}")
+            found[file] = StartCommand("Gradio", f"GRADIO_SERVER_NAME={HOST} GRADIO_SERVER_PORT=$PORT python3 {name}")
         elif imported & _BOT_MODULES and _STARTS_BOT.search(text):
             found[file] = _build_bot_command(name, text)
     nearest = [each for each in found if len(each.parts) == len(next(iter(found)).parts)]

@@ -23,6 +23,8 @@ _SKIPPED: Final = frozenset(
 )
 _ENVIRONMENT_FILES: Final = ("pyvenv.cfg", "bin/activate_this.py", "Scripts/activate_this.py")
 """Each of these marks a virtual environment. Before version 20, virtualenv wrote no pyvenv.cfg."""
+HOST: Final = "${LISTEN_HOST:-0.0.0.0}"
+"""The address in the commands that are chosen for an application. A node with 0.5.0 doesn't set the variable."""
 
 
 class StartCommand(NamedTuple):

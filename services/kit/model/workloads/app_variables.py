@@ -46,6 +46,8 @@ FIXED_PORT: Final = "FIXED_PORT"
 """The variable with the port in a Node.js or Python server's code, which the build replaces with that of ``PORT``."""
 LISTEN_ON_ALL: Final = "LISTEN_ON_ALL_ADDRESSES"
 """The variable that makes a Node.js or Python server listen on all addresses, although its code names a loopback address."""
+LISTEN_HOST: Final = "LISTEN_HOST"
+"""The variable with the address on which a native process accepts its gateway, and no other host if possible."""
 _RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 RELEASE: Final = "release"
 """The name of the job that runs before the other processes of each version."""

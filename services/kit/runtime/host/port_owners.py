@@ -38,11 +38,11 @@ def _get_process_name(process: Path) -> str:
     return "".join(each if each.isprintable() else "?" for each in name[:_NAME_CHARACTERS_MAX])
 
 
-def list_listening_sockets(protocol: str) -> Iterator[tuple[int, str]]:
-    """Yield each listening port, with its socket as it appears in ``/proc/PID/fd``."""
+def list_listening_sockets(protocol: str, process: int | str = "thread-self") -> Iterator[tuple[int, str]]:
+    """Yield each listening port of a process's network namespace, with its socket as it appears in ``/proc/PID/fd``."""
     waiting, *tables = _TABLES[protocol]
     for table in tables:
-        for line in read_text_or_empty(Path("/proc/thread-self/net", table)).splitlines()[1:]:
+        for line in read_text_or_empty(Path(f"/proc/{process}/net", table)).splitlines()[1:]:
             fields = line.split()
             if fields[3] == waiting:
                 yield int(fields[1].rpartition(":")[2], 16), f"socket:[{fields[9]}]"

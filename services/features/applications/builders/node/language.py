@@ -116,7 +116,9 @@ _OTHER_PLATFORM: Final = re.compile(
 )
 _NUMBER_MAX: Final = 99
 _SUGGESTED_MAJOR: Final = 26
-_STANDALONE_TOKENS: Final = frozenset({"node", "npm", "run", "start", "exec", "HOST", "HOSTNAME", "0.0.0.0"})  # noqa: S104
+_STANDALONE_TOKENS: Final = frozenset(
+    {"node", "npm", "run", "start", "exec", "HOST", "HOSTNAME", "0.0.0.0", "LISTEN_HOST", "-0.0.0.0"}  # noqa: S104
+)
 _COPY_NEXT_ASSETS: Final = (
     "if [ -d .next/standalone/.next ]; then [ ! -d .next/static ] || cp -R .next/static .next/standalone/.next/; "
     "[ ! -d public ] || cp -R public .next/standalone/; fi"
@@ -505,7 +507,7 @@ def _list_commands(
     # The root's build script usually builds every member, which is more than one member's processes need.
     runs_in_member = all(line.startswith("cd ") for line in request.start_commands) and package.build_script == "build"
     finish = [BuildCommand(_COPY_NEXT_ASSETS, label="copy assets")] if NEXT_SERVER in project.tokens else []
-    if package.sveltekit_adapter == "auto" and "node build" in request.start_commands:
+    if package.sveltekit_adapter == "auto" and any(each.endswith("node build") for each in request.start_commands):
         # Early versions of adapter-auto succeed without building a server.
         finish.append(BuildCommand("test -f build/index.js", suggest_node_adapter(request.directory, package)))
     if (

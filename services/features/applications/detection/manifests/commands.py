@@ -18,7 +18,7 @@ from swarmbus.features.applications.detection.command_tokens import list_command
 from swarmbus.features.applications.detection.manifests.fields import FILE_BYTES_MAX
 from swarmbus.features.applications.detection.needs.data_risks import DESTRUCTIVE_TERMS
 from swarmbus.features.applications.detection.node import read_node_package
-from swarmbus.features.applications.detection.source_tree import read_optional_text
+from swarmbus.features.applications.detection.source_tree import HOST, read_optional_text
 from swarmbus.kit.errors import InvalidArgument
 
 _TOKEN: Final = re.compile(
@@ -97,7 +97,7 @@ def with_assigned_port(line: str) -> str:
     """Return a server's command with ``$PORT`` instead of a fixed port, which Render would have found by scanning."""
     line = _PORT_ARGUMENT.sub(lambda found: f"{found['option'] or found['host'] + ':'}$PORT", line)
     if server := _LAST_SERVER.search(line):
-        line += "" if "--host" in server[1] else " --host 0.0.0.0"
+        line += "" if "--host" in server[1] else f" --host {HOST}"
         line += "" if "--port" in server[1] else " --port $PORT"
     return line
 
