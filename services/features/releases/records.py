@@ -230,6 +230,8 @@ class SettingsReport(Value, frozen=True, kw_only=True):
     """The steps that end the dangers. They can have the values of variables."""
     warnings: tuple[str, ...] = ()
     """Other problems, which can end without a release and so aren't issues."""
+    ignores_database: bool = False
+    """Whether the server stores its data in a file, although it has the URL of a database."""
 
 
 class ReleaseStatus(Value, frozen=True, kw_only=True):

@@ -402,3 +402,12 @@ def test_https_redirect_of_application_suggests_domain() -> None:
     settings = EffectiveSettings(kind="django", found=frozenset({"debug"}), left=frozenset({"needs_https"}))
     step = next(SettingsAdvice(SPEC, (ADDRESS,), settings).list_steps())
     assert step.endswith("first run `swarmctl app domain add HOST -a shop`")
+
+
+@pytest.mark.parametrize(
+    ("engine", "url", "is_ignored"),
+    [("sqlite3", "postgresql://db/app", True), ("sqlite3", "", False), ("dummy", "postgresql://db/app", False)],
+)
+def test_report_shows_that_settings_ignore_database_url(check: Check, engine: str, url: str, is_ignored: bool) -> None:
+    databases = {"default": {"ENGINE": f"django.db.backends.{engine}", "NAME": ":memory:"}}
+    assert check(f"{SAFE}DATABASES = {databases}", DATABASE_URL=url).ignores_database is is_ignored

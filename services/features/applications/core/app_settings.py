@@ -57,6 +57,8 @@ class EffectiveSettings(Struct, frozen=True, kw_only=True):
     unapplied: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
     is_empty: bool = False
     """Whether the default database is a SQLite file without content."""
+    ignores_url: bool = False
+    """Whether all databases are SQLite files, although ``DATABASE_URL`` names a PostgreSQL server."""
     missing: str = ""
     """The unset variable that the settings read last before they failed. Only a setup gets this and the next fields."""
     read: tuple[_Name, ...] = ()
@@ -126,6 +128,7 @@ class SettingsAdvice:
             dangers=dangers,
             **join_remedies("; ", self._suggest_steps(shows_values=False) if dangers else ()).fields,
             hints=tuple(self.list_steps()) if dangers and not is_offered else (),
+            ignores_database=self._settings.ignores_url,
             warnings=(*self._list_database_warnings(), *self._list_https_warnings()),
         )
 

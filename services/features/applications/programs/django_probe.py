@@ -235,6 +235,8 @@ class _Probe:
             "needs_https": bool(settings.SECURE_SSL_REDIRECT) and not request["has_tls"],
             "needs_build": _lacks_static_manifest(settings),
             "database": [str(database.get(each) or "") for each in ("ENGINE", "NAME", "HOST", "PORT", "USER")],
+            "ignores_url": os.environ.get("DATABASE_URL", "").startswith("postgres")
+            and all("sqlite" in each.get("ENGINE", "") for each in settings.DATABASES.values()),
             "uses_redis": any("redis://" in str(vars(settings).get(each)) for each in ("CACHES", "CELERY_BROKER_URL")),
             "lacks_file_server": "django.contrib.staticfiles" in settings.INSTALLED_APPS and not has_file_server,
         }
@@ -351,6 +353,7 @@ class _Probe:
         script = next((each for each in scripts if each.is_file()), None)
         return {
             "kind": "django",
+            "ignores_url": self._first["ignores_url"],
             "found": [each for each in flags if self._first[each]],
             "left": [each for each in flags if self._state[each]],
             "changes": {name: self._describe_change(name, value) for name, value in self._changes.items()},

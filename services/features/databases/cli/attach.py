@@ -65,7 +65,8 @@ async def attach_new_database(context: Context, name: str, app: str, env: Sequen
     try:
         await attach_database(context, name, app, variables=parse_templates(env), deployment=deployment)
     except SwarmError as error:
-        error.add_note(hint)
+        if deployment.status.state is not ReleaseState.SUCCEEDED:
+            error.add_note(hint)
         raise
     if deployment.status.state is ReleaseState.ROLLED_BACK:  # After any other failure, the attachment is stored.
         context.output.print_to_stderr(hint)

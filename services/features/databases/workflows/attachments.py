@@ -247,6 +247,14 @@ async def _change_requests(
     is_released = await release_changes(own, stack, source, old, changes, plan_specs)
     if deployment is None and own.failures:
         raise next(iter(own.failures.values()))
+    unaware = [each.service for each in own.status.settings if each.ignores_database]
+    if unaware and not own.failures and any(each.prefix == "DATABASE" for each in added):
+        # The attachment stays, because the code that reads the variable can't be deployed without it.
+        raise FailedPrecondition(
+            f"{unaware[0]} has DATABASE_URL, but Django's settings ignore it, and still store the data in SQLite",
+            hint="use the variable in DATABASES, and deploy again; Heroku's template uses it after "
+            f"`swarmctl env set {stack} DYNO=true`",
+        )
     return is_released
 
 
