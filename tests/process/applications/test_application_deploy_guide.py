@@ -182,6 +182,7 @@ def test_first_guide_recovers_pushed_application_on_new_server(reader: Reader) -
     reader.follow(recovery)
     titles = re.findall(r"\d\. (.*)", reader.run(f"{VISIT} -d 'Buy tea'"))
     assert titles == ["BUY OAT MILK", "BUY BREAD", "BUY TEA"]
+    assert '"isolation": "confined"' in reader.run("swarmctl service inspect --json shop_web")
 
 
 @pytest.mark.skipif(shutil.which("jq") is None, reason="jq is not installed")

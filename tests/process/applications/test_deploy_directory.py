@@ -50,7 +50,8 @@ def test_deploy_runs_procfile_directory_as_website(pair: tuple[SwarmNode, SwarmN
     (directory / "index.html").write_text("hello")
     done = deploy(first, directory)
     assert done.returncode == 0, done.stderr
-    assert "my-shop: 2 native services from Procfile\n  + create service my-shop_release\n" in done.stderr
+    assert "my-shop: 2 native services from Procfile\n" in done.stderr
+    assert "  + create service my-shop_release\n" in done.stderr
     assert re.fullmatch(
         r"my-shop:[\d-]+ is running. It is available at http://\S+, and on the same port of every node\n", done.stdout
     )
@@ -91,6 +92,7 @@ def test_release_command_runs_once_per_version_and_retries_after_failure(
     directory.mkdir()
     with TemporaryDirectory(dir="/var/tmp") as database:
         Path(database).chmod(0o755)  # tasks run as their own users
+        first.swarmctl("env", "set", "shop", "DB_HOST=localhost")  # a confined task wouldn't see the directory
         release = f"release: test -e {database}/there"
         (directory / "Procfile").write_text(f"web: python3 -m http.server $PORT\n{release}\n", encoding="utf-16")
         (directory / "index.html").write_text("hello")
@@ -117,7 +119,7 @@ def test_release_command_runs_once_per_version_and_retries_after_failure(
 
 def test_deployed_application_is_replicated_to_second_node(pair: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:
     (tmp_path / "stack.yaml").write_text(
-        "services: {web: {x-driver: process, build: ., command: sleep 1000,"
+        "services: {web: {x-driver: process, build: ., command: sleep 1000, isolation: process,"
         " deploy: {placement: {constraints: [node.hostname==n1]}}}}"
     )
     (tmp_path / "data").write_text("x")

@@ -70,8 +70,9 @@ class Shop:
         laptop = shlex.join(self.nodes.hosts.wrapper(1))
         return self.git.run(f"{laptop} env SWARM_SOCKET={self.cluster.get_socket('olga')} {line}", code)
 
-    def commit(self, version: str, *, mounts_host: bool = False) -> str:
+    def commit(self, version: str, *, mounts_host: bool = False, isolation: str = "default") -> str:
         stack = STACK.replace('"data:/data"', f'"data:/data", "{self.private}:/host"') if mounts_host else STACK
+        stack = stack.replace("    build: .\n", f"    build: .\n    isolation: {isolation}\n")
         return self.git.commit({"stack.yaml": stack, "app.py": APP, "version": version})
 
     def expect_version(self, version: str) -> None:
@@ -86,7 +87,7 @@ class Shop:
 
 
 def push(shop: Shop) -> None:
-    shop.commit("v1")
+    shop.commit("v1", isolation="process")
     assert "building on this computer" not in shop.git.run(f"echo uncommitted > version && {PUSH}")
     assert shop.nodes.get(PORT, "/write") == "v1 row file"
 

@@ -169,18 +169,13 @@ def test_team_with_one_admin_runs_application(tmp_path: Path) -> None:
         assert request(curl, "--data", "hello", url) == "v1 None posts=1\n"
         for user in ("teammate", "ci"):
             access = f"--role operator --stack blog --stack blog-staging --output {cluster.get_socket(user)}"
-            assert "swarmctl app share blog" in owner.run(f"user create {user} {access}")
-        assert "swarmctl app share blog" in teammate.run("env set GREETING=early", code=7)
+            assert "app share" not in owner.run(f"user create {user} {access}")
         with expect_no_failed_request(curl, url):
-            owner.run("app share blog")
             change_code_and_settings(teammate, job, curl, url)
             inspect_application(teammate, curl, url)
             owner.commit("v1", "v2.1", "Show a minor version")
             # The release job still has the image of the failed version, so its change takes a separate line.
             assert len(owner.run("deploy").splitlines()) <= ROUTINE_LINES_MAX + 1
-            with pebble(tmp_path, host=hosts.address(LAPTOP), resolve_to=hosts.address(0), wrapper=curl[:-1]) as acme:
-                owner.run(f"cluster update --acme-directory {acme.directory}")
-                add_domain(cluster, acme, teammate, curl)
             teammate.commit("v1", "v3", "Show the third version")
             teammate.run("deploy --name blog-staging --setup")
             job.run("app promote blog-staging --to blog")
@@ -189,3 +184,7 @@ def test_team_with_one_admin_runs_application(tmp_path: Path) -> None:
         assert request(curl, url) is None
         teammate.run("app maintenance off")
         assert request(curl, url) == "v3 None posts=1\n"
+        # This comes last, because the certificate closes the generated port.
+        with pebble(tmp_path, host=hosts.address(LAPTOP), resolve_to=hosts.address(0), wrapper=curl[:-1]) as acme:
+            owner.run(f"cluster update --acme-directory {acme.directory}")
+            add_domain(cluster, acme, teammate, curl)

@@ -82,7 +82,7 @@ def visiting(cluster: DatabaseCluster, url: str) -> Iterator[dict[str, int]]:
 def test_app_share_gives_operators_application_without_failed_request(tmp_path: Path) -> None:
     source = tmp_path / "blog"
     source.mkdir()
-    (source / "stack.yaml").write_text(STACK)
+    (source / "stack.yaml").write_text(STACK.replace("build: .", "build: .\n    isolation: process"))
     (source / "app.py").write_text(APP)
     download_runtime(Engine.POSTGRES, 18)
     download_runtime(Engine.VALKEY, 9)
@@ -102,6 +102,7 @@ def test_app_share_gives_operators_application_without_failed_request(tmp_path: 
         for line in ("db create cache --engine valkey", "db attach cache blog", "env set blog COLOR=red"):
             run(line)
         deploy("v1")
+        (source / "stack.yaml").write_text(STACK)
         deploy("v2")
         url = f"http://{cluster.hosts.address(0)}:{admin.services.get('blog_web').endpoint.ports[0].published_port}/"
         servers = {each.id for name in ("blog_db", "cache") for each in admin.services.tasks(name)}

@@ -9,10 +9,14 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import Engine
+from swarmbus.features.databases.workflows import attachments
+from swarmbus.features.databases.workflows.lifecycle import new_database
 from swarmbus.features.databases.workflows.stack_plan import plan_deployment, plan_rollback
 from swarmbus.features.releases.interface.planning import StackState
+from swarmbus.features.releases.records import ReleaseStatus, SettingsReport
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
-from swarmbus.kit.model.specs import Annotations, ServiceSpec
+from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkAttachmentConfig, ServiceSpec
 from swarmbus.operations.variables_record import AppVariables
 from tests.shell.databases.test_database_guards import (
     ADMIN,
@@ -79,14 +83,39 @@ def test_preview_gets_only_private_databases_that_expire_with_it(field: str) -> 
         "shop_job": {"shop_prod"},
     }
     databases = [definitions.parse_database(each) for each in planned.objects if isinstance(each, ServiceSpec)]
-    assert [(x.is_preview, x.is_public, x.is_confined) for x in databases] == [(True, False, True)] * 2
+    assert [(x.is_preview, x.is_public, x.is_confined) for x in databases] == [(True, False, False)] * 2
     assert planned.volumes == tuple(f"node/{each.instance.data_volume}" for each in databases)
+
+
+@pytest.mark.parametrize("has_confined_database", [False, True])
+def test_admins_database_is_confined_only_next_to_confined_database(has_confined_database: bool) -> None:
+    cluster = build_cluster(define("shop_other", stack="shop", is_confined=has_confined_database))
+    (job,) = parse(f"job: {{{NATIVE}, isolation: confined}}").services
+    network = NetworkAttachmentConfig(
+        target=cluster.create_network("shop_default", driver=DriverConfig(name="overlay")).id
+    )
+    cluster.create_service(replace_task(job, networks=(network,)))
+    created = cluster.run(lambda context: new_database(context, "shop_new", stack="shop"))
+    assert created.is_confined is has_confined_database
 
 
 def test_rollback_keeps_database_that_earlier_release_lacked() -> None:
     cluster = build_cluster(SHOP)
     (current,) = cluster.run(plan()).services
     assert list_passwords(*cluster.run(roll_back(specs={"shop_web": current}))) == {"shop_db"}
+
+
+def test_attach_fails_when_settings_ignore_database(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def release(deployment: Any, *_: object) -> bool:
+        deployment.status = ReleaseStatus(settings=(SettingsReport(service="shop_web", ignores_database=True),))
+        return True
+
+    monkeypatch.setattr(attachments, "release_changes", release)
+    cluster = build_cluster(PROD, COPY)
+    cluster.create_service(parse(WEB).services[0])
+    with pytest.raises(FailedPrecondition, match="settings ignore it"):
+        cluster.run(lambda context: attachments.attach_database(context, "prod", "shop"))
+    cluster.run(lambda context: attachments.attach_database(context, "copy", "shop", prefix="REPORTS"))
 
 
 def test_password_reaches_only_named_service_until_it_is_detached() -> None:

@@ -172,6 +172,13 @@ def test_build_mounts_only_secrets_that_user_could_mount() -> None:
     assert (mounted.secret_name, mounted.target.name) == ("site_token", "token")
 
 
+def test_admins_build_rejects_secret_that_its_operators_could_read_only_there() -> None:
+    builds = Builds(*map(create_secret, ("site_token", "prod_token")))
+    with pytest.raises(InvalidArgument, match=f"operator {SITE_OPERATOR.name} can use"):
+        builds.start(ADMIN, secrets=("prod_token",))
+    builds.start(ADMIN, secrets=("token",))
+
+
 def test_trusted_build_rejects_secret_that_operator_can_change() -> None:
     builds = Builds(create_secret("site_index"))
     builds.start(SITE_OPERATOR, secrets=("index",))

@@ -54,6 +54,7 @@ def capable_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(sharing, "copy_image_to_stack", copy_image)
     monkeypatch.setattr("swarmbus.operations.confinement._describe_missing_support", lambda _: "")
+    monkeypatch.setattr("swarmbus.kit.model.networking.network_drivers._supports_overlay", lambda _: True)
 
 
 def name_image(version: int) -> str:
@@ -66,9 +67,11 @@ def create_deployment(blog: Blog, **options: Any) -> Deployment:
 
 
 async def deploy_app(blog: Blog, version: int = 1, file: dict[str, Any] | None = None, **keys: Any) -> None:
-    """Deploy a native process as if its directory had been uploaded."""
+    """Deploy a native process as if its directory had been uploaded. By default, it isn't confined."""
     settings, deployment = {**QUICK, "replicas": 0, "labels": {PROGRAM: "here"}}, create_deployment(blog)
-    text = render(file, web={"x-driver": "process", "command": "./run", "deploy": settings, **keys})
+    text = render(
+        file, web={"x-driver": "process", "command": "./run", "isolation": "process", "deploy": settings, **keys}
+    )
     stack = await load_stack(deployment.context, [("stack.yaml", text)], deployment.options)
     await deployment.run(replace(stack, services=(with_image(stack.services[0], name_image(version), ()),)))
 
@@ -151,7 +154,7 @@ def test_rollback_after_sharing_restores_earlier_code_confined(run: Any) -> None
         ({"secrets": ["backup-key"]}, "system secret backup-key"),
         ({"volumes": ["shop_data:/data"]}, "shop_data"),
         ({"environment": {"QUEUE": "amqp://a:b@localhost/"}}, "loopback address in QUEUE"),
-        ({"x-driver": "docker", "image": "web", "cap_add": ["SYS_ADMIN"]}, "host access"),
+        ({"x-driver": "docker", "isolation": "default", "image": "web", "cap_add": ["SYS_ADMIN"]}, "host access"),
     ],
 )
 def test_sharing_changes_nothing_when_operators_cannot_have_setting(
@@ -204,7 +207,7 @@ def test_operator_deployment_is_denied_before_build_when_unshared(
 
 @pytest.mark.usefixtures("capable_nodes")
 @pytest.mark.parametrize("is_shared", [True, False])
-def test_removed_application_with_volume_is_confined_again_when_shared(run: Any, is_shared: bool) -> None:
+def test_removed_application_with_volume_is_confined_only_when_it_was_shared(run: Any, is_shared: bool) -> None:
     async def test(blog: Blog) -> None:
         await deploy_app(blog, 1, {"volumes": {"data": {}}}, volumes=["data:/data"])
         blog.swarm.write(create(LocalVolume(id="v", node_id=min(blog.state.nodes), held=HeldVolume(name="blog_data"))))
@@ -212,7 +215,7 @@ def test_removed_application_with_volume_is_confined_again_when_shared(run: Any,
             await share(blog)
             await eventually(lambda: VolumeExposure(blog.state).recorded)
         await blog.client.services.remove("blog_web")
-        await deploy_app(blog, 2, {"volumes": {"data": {}}}, volumes=["data:/data"])
+        await deploy_app(blog, 2, {"volumes": {"data": {}}}, volumes=["data:/data"], isolation="default")
         assert is_confined(blog.spec("web").task) is is_shared
 
     run(test)

@@ -33,6 +33,7 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.variables_record import AppVariables
 from tests.shell.releases.test_releases import Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
 from tests.support.inputs.source_apps import write_files
@@ -112,8 +113,9 @@ def test_deployment_continues_when_log_cannot_be_saved(
 
 def test_operator_versions_reach_only_confined_builds_and_operators(run: Any) -> None:
     async def test(blog: Blog) -> None:
-        async def select(*, on_cluster: bool, is_confined: bool) -> str:
+        async def select(*, on_cluster: bool, is_confined: bool, stack: str = "blog") -> str:
             build: Any = SimpleNamespace(owners=[blog.spec("web")], is_confined=is_confined, _pins={})
+            build.stack, build.variables = stack, AppVariables()
             build.fetch_pins = partial(planning.SourceBuild.fetch_pins, build)
             return (await select_pins(Context(blog.client, CallbackReporter(None)), build, on_cluster=on_cluster))[
                 "a#0"
@@ -130,6 +132,7 @@ def test_operator_versions_reach_only_confined_builds_and_operators(run: Any) ->
             assert await select(on_cluster=False, is_confined=True) == "a=2"
         assert await select(on_cluster=True, is_confined=True) == "a=2"
         assert await select(on_cluster=True, is_confined=False) == "a=1"
+        assert await select(on_cluster=True, is_confined=True, stack="without-operators") == "a=1"
         assert await select(on_cluster=False, is_confined=True) == "a=1"
 
     run(test)

@@ -23,7 +23,7 @@ from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Secret, Service, SpecVersion, get_spec_stack, get_stack_name
 from swarmbus.kit.model.security.stack_ownership import build_not_found_problem, format_stacks
-from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.security.users import User, UserRole, decode_user
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.syntax.image_names import is_stack_name
 from swarmbus.kit.model.syntax.value_parsing import format_size
@@ -85,11 +85,26 @@ def resolve_secrets(state: StoreState, user: User | None, needs: BuildNeeds) -> 
             annotations=specs.Annotations(name=f"{needs.stack}_build-", labels={STACK_LABEL: needs.stack}),
             task=specs.TaskSpec(driver="docker", container=specs.ContainerSpec(secrets=(references[-1],))),
         )
+        service = Service(id=ServiceId(""), spec=spec)
         try:
-            check.check_change(None, Service(id=ServiceId(""), spec=spec))
+            check.check_change(None, service)
         except InvalidArgument:
             raise missing from None
+        if not needs.is_trusted and user is None:
+            _check_operators_may_mount(state, service, name)
     return tuple(references)
+
+
+def _check_operators_may_mount(state: StoreState, service: Service, secret: str) -> None:
+    """Reject an admin's secret that a stack's operators could read through the build's variables or its cache."""
+    for user in filter(None, map(decode_user, state.resources.values())):
+        try:
+            if user.role is UserRole.OPERATOR and _may_build(user, get_stack_name(service)):
+                PermissionCheck(user, state).check_change(None, service)
+        except InvalidArgument, PermissionDenied:
+            reason = f"must be a secret that operator {user.name} can use, because they can change the build"
+            hint = "use a secret of the stack, or deploy with --build local and set the variable in your shell"
+            raise InvalidArgument.at("--build-secret", reason, secret, hint) from None
 
 
 def _check_only_admins_write(state: StoreState, secret: Secret) -> None:

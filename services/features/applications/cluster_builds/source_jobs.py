@@ -23,7 +23,7 @@ from swarmbus.features.applications.core.build_hints import format_retry_command
 from swarmbus.features.releases.interface.planning import SourceBuild
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments
-from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.context import Context
 
 
@@ -31,8 +31,12 @@ async def is_open_to_operators(context: Context, source: SourceBuild) -> bool:
     """Return whether operators may supply a build's variables, versions, and cache. A confined service can be admin-only."""
     if not source.is_confined:
         return False
+    if not await context.is_admin():
+        return True
+    if not (source.variables.by_operators or await describe_operator_access(context, source.stack)):
+        return False  # The build stays on a trusted node, and the admin's local builds reuse its versions.
     admin_only = await fetch_admin_only(context, source.owners)
-    return await context.is_operator() or not any(map(admin_only.describe, source.owners))
+    return not any(map(admin_only.describe, source.owners))
 
 
 async def select_variables(

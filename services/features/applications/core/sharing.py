@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from math import inf
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,7 +16,12 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.network_drivers import is_bridge
 from swarmbus.kit.model.objects import Network, Object, Secret, Service, get_stack_name
 from swarmbus.kit.model.objects_part import get_data_store_name
-from swarmbus.kit.model.security.app_sharing import is_unconfined, with_shared_stack, without_previous_spec
+from swarmbus.kit.model.security.app_sharing import (
+    is_unconfined,
+    names_loopback_server,
+    with_shared_stack,
+    without_previous_spec,
+)
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import get_allowed_stack_patterns, matches_any_stack
@@ -27,10 +30,6 @@ from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
 from swarmbus.kit.state.transaction import Action, StoredObjectChange
-
-_LOOPBACK_URL: Final = re.compile(
-    r"([a-z][a-z0-9+]*)://(?:[^/@]*@)?(?:localhost|127\.0\.0\.1)(?::(\d{1,5}))?(?:[/?]|$)"
-)
 
 
 def put_objects(state: StoreState, objects: Iterable[Object]) -> None:
@@ -100,6 +99,5 @@ def _find_host_dependencies(state: StoreState, old: ServiceSpec, new: Service) -
     others = (each.endpoint for each in state.services.values() if each.id != new.id and each.endpoint)
     published = {str(port.published_port) for each in others for port in each.ports}
     for name, value in parse_assignments(new.spec.task.container.env).items():
-        # An HTTP URL is often only an allowed origin.
-        if (url := _LOOPBACK_URL.match(value)) and (url[1] not in {"http", "https", "ws"} or url[2] in published):
+        if names_loopback_server(name, value, published):
             yield f"has the node's loopback address in {name}, which a confined process cannot reach"

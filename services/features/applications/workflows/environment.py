@@ -17,6 +17,7 @@ from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseStat
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
+from swarmbus.kit.model.security.app_sharing import names_loopback_server
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.app_directories import DISPOSABLE_PATHS, PERSISTENT_PATHS
@@ -34,6 +35,7 @@ from swarmbus.kit.model.workloads.app_variables import (
     is_app_process,
 )
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes, list_stack_services
@@ -162,6 +164,9 @@ def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
     """Return whether a restart would only repeat the failure that the changes fix, and so undo them."""
     if changes.get(OVERRIDE_VARIABLE):
         return True
+    is_isolated = any(is_confined(each.spec.task) for each in processes)
+    if is_isolated and any(names_loopback_server(name, value or "") for name, value in changes.items()):
+        return True  # Only a deployment can move the application to the host's network.
     is_for_build = bool(changes) and changes.keys() <= _BUILD_VARIABLES
     return is_for_build and all(each.spec.task.driver == "process" for each in processes)
 

@@ -27,7 +27,6 @@ from swarmbus.kit.errors import Conflict, InvalidArgument
 from swarmbus.kit.model.attachments import AttachmentRequest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.context import Context
 from swarmbus.spec.stack.file import StackFile
 
@@ -106,7 +105,6 @@ async def plan_databases(
                 need.major_version or None,
                 stack=file.name,
                 is_preview=stack.is_preview,
-                confine=any(is_confined(each.task) for each in file.services),
                 taken_ports=ports,
             )
             database = replace(database, extensions=need.extensions, settings=dict(need.settings))

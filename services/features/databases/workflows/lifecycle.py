@@ -57,7 +57,7 @@ from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.networking.network_drivers import choose_stack_network_driver, is_overlay
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
-from swarmbus.kit.model.objects import Network, Secret, Service, Task, get_stack_name
+from swarmbus.kit.model.objects import Network, Secret, Service, Task
 from swarmbus.kit.model.port_protections import list_removed_protections
 from swarmbus.kit.model.spec_edits import replace_labels, replace_task
 from swarmbus.kit.model.specs import Replicated, SecretSpec, ServiceSpec
@@ -195,9 +195,9 @@ async def new_database(
 ) -> Database:
     """Return the definition of a new database with the default settings. Nothing is changed.
 
-    The database is confined if the user is an operator, if its stack has a confined service, or with ``confine``. A copy
-    of a confined ``source`` is confined too. In the source's own stack, the other services don't count, so that the copy
-    can replace it. ``taken_ports`` are those of other databases that aren't stored yet.
+    The database is confined if the user is an operator, if its stack has a confined database, or with ``confine``. A copy
+    of a confined ``source`` is confined too. In the source's own stack, the other databases don't count, so that the
+    copy can replace it. ``taken_ports`` are those of other databases that aren't stored yet.
     """
     reject(specs.find_name_problems(name, stack))
     versions = ENGINE_VERSIONS[engine]
@@ -208,7 +208,9 @@ async def new_database(
     services = await context.client.services.list()
     confine = confine or (source is not None and source.is_confined) or await context.is_operator()
     if stack and (source is None or source.stack != stack):
-        confine = confine or any(get_stack_name(each) == stack and is_confined(each.spec.task) for each in services)
+        # A confined application doesn't count, or its operators could delete an admin's database and its backups.
+        databases = filter(None, map(definitions.read_database, services))
+        confine = confine or any(each.stack == stack and each.is_confined for each in databases)
     if confine and not any(has_capability(each, NodeCapability.CONFINEMENT) for each in nodes):
         raise FailedPrecondition(
             f"cannot create database {name}: it must be confined, and no node can do that",

@@ -56,7 +56,6 @@ from swarmbus.kit.model.storage.local_volumes import (
 from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
@@ -260,7 +259,6 @@ class _DeploymentPlanner:
             major_version or None,
             stack=self._file.name,
             is_preview=self._stack.is_preview,
-            confine=any(is_confined(each.task) for each in self._file.services),
             taken_ports=self._list_taken_ports(),
         )
 
