@@ -18,10 +18,18 @@ from swarmbus.kit.model.objects import Node, get_stack_name
 from swarmbus.kit.model.security.app_sharing import is_unconfined, names_loopback_server
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.spec_edits import replace_task
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, Global, GlobalJob, ServiceSpec, TaskSpec, get_argv
+from swarmbus.kit.model.specs import (
+    Annotations,
+    ContainerSpec,
+    Global,
+    GlobalJob,
+    Mount,
+    ServiceSpec,
+    TaskSpec,
+    get_argv,
+)
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Availability, MountType, PublishMode
-from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 from swarmbus.kit.model.text import format_names, parse_assignments
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
@@ -39,6 +47,7 @@ from swarmbus.kit.model.workloads.isolation import has_unset_isolation
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.operations.admin_only import describe_operator_access, fetch_exposed_volumes
 from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import DEFAULT, attach_to_network, build_default_network
@@ -138,8 +147,10 @@ async def _has_admins_objects(context: Context, file: StackFile) -> bool:
         return True
     # A removed admin-only application can have left its volumes. The leader can't check the real specs yet, because
     # their images and networks don't exist.
-    mounts = {each.source: each for spec in file.services for each in find_local_volume_mounts(spec.task)}
-    for mount in mounts.values():
+    for name in {
+        each.name for each in await list_local_volumes(context.client) if each.name.startswith(f"{file.name}_")
+    }:
+        mount = Mount(type=MountType.VOLUME, source=name, target="/data")
         probe = ServiceSpec(
             annotations=Annotations(name=file.services[0].annotations.name, labels={STACK_LABEL: file.name}),
             task=TaskSpec(driver="process", container=ContainerSpec(command=("true",), mounts=(mount,))),

@@ -10,9 +10,11 @@ from msgspec.structs import replace
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.interface.deploying import DeployOptions, load_stack
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.objects import HeldVolume, LocalVolume
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges, get_app_variables
 from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.state.transaction import create
 from swarmbus.operations.confinement import confine_native_processes
 from swarmbus.operations.variables_record import store_changes
 from swarmbus.spec.stack.file import StackFile
@@ -121,6 +123,16 @@ def test_only_admins_variable_keeps_application_on_host_network(run: Any) -> Non
         await store_changes(blog.client, "blog", replace(changes, unapproved=("DATABASE_URL",)))
         assert count_confined(await choose(blog, "blog")) == 2
         await store_changes(blog.client, "blog", changes)
+        assert count_confined(await choose(blog, "blog")) == 0
+
+    run(test)
+
+
+@pytest.mark.usefixtures("capable_nodes")
+def test_operators_get_no_directory_of_removed_admin_only_application(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        held = HeldVolume(name="blog_persistent-files")
+        blog.swarm.write(create(LocalVolume(id="v", node_id=min(blog.state.nodes), held=held)))
         assert count_confined(await choose(blog, "blog")) == 0
 
     run(test)
