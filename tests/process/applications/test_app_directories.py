@@ -220,6 +220,7 @@ def test_replicas_that_wrote_on_two_nodes_keep_both_copies(tmp_path: Path) -> No
         shop.write(Procfile='worker: trap "echo $$ > last; exit" TERM; while sleep 0.1; do :; done\n')
         shop.swarmctl(*DEPLOY)
         shop.swarmctl("app", "scale", "worker=2")
+        assert shop.list_nodes() == {"n1", "n2"}
         shop.swarmctl("app", "scale", "worker=0")
         wait_until(lambda: shop.swarmctl("volume", "ls").stdout.count(VOLUME) == 2, "both nodes report their copy")
         wait_until(lambda: VOLUME in shop.explain(), "the issue")
