@@ -609,8 +609,8 @@ PLANTED = (
     Planted(
         description="a task that waits for its restart starts on a copy that is no longer pinned",
         file="services/dispatcher/core/local_volumes/repinned_tasks.py",
-        before="task.status.state < TaskState.RUNNING:",
-        after="task.status.state < TaskState.ASSIGNED:",
+        before="else TaskState.STARTING",
+        after="else TaskState.PENDING",
         units=("tests/sim/test_volume_pin.py",),
     ),
     # -- application variables

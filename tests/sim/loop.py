@@ -167,6 +167,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         protocol.stdout.feed_eof()
         return _ExitedProcess(0 if program == "rm" else 1), protocol
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Do nothing. The base class waits for a real thread, with a timeout that virtual time can jump past."""
+
     def time(self) -> float:
         """Return virtual seconds."""
         return self._jumping.now

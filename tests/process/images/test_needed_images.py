@@ -24,6 +24,7 @@ services:
   web:
     x-driver: process
     build: .
+    isolation: process
     command: sleep 1000000
     deploy: {restart_policy: {delay: 0s}, update_config: {monitor: 100ms}}
 """

@@ -23,7 +23,7 @@ from swarmbus.operations.upgrade.remote_upgrade import compute_package_digest
 from tests.support.clients.http_load import HttpLoad
 from tests.support.hosts.ports import free_port
 from tests.support.nodes.installed_nodes import PREVIOUS_PYTHON, InstalledSwarm, prepare_previous_release, run_release
-from tests.support.nodes.swarm import run_swarmctl
+from tests.support.nodes.swarm import SWARMCTL, run_swarmctl
 from tests.support.paths import ROOT
 from tests.support.waiting import scaled, wait_until
 
@@ -238,7 +238,7 @@ def test_application_keeps_linked_retained_and_private_files(tmp_path: Path, pre
         (app / "version").write_text("2")
         assert "upgrade swarmctl" in swarm.swarmctl("deploy", "--stable=0s", source=previous, code=1)
         for command in (("deploy",), ("deploy", "--rollback", "--to=1")):
-            swarm.swarmctl(*command, "--stable=0s")
+            run_release(ROOT, *SWARMCTL, "-s", swarm.control_socket("n1"), *command, "--stable=0s")
             assert run(script) == files
 
 

@@ -24,7 +24,7 @@ DEADLINE_S: Final = RECOVERY_S
 ERRORS_S: Final = 5.0
 """How long a port that worked before can return an error such as 500 to its clients."""
 OLD_TASKS_S: Final = 65.0
-"""How long an application's release waits for its old tasks to exit: a Procfile's time for requests, and for SIGTERM."""
+"""How long an application's release waits for its old tasks to exit: their default time for requests and SIGTERM."""
 STALL_S: Final = 600.0
 """How long a service can make no progress, beyond the delays in its own spec. Kubernetes has the same default."""
 LONG_WORK_S: Final = 3600.0
