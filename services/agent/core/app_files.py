@@ -68,6 +68,7 @@ class PathRules:
         self,
         disposable: Iterable[str] = (),
         persistent: Iterable[str] = (),
+        replaceable: Iterable[str] = (),
         *,
         roots: Mapping[str, str] = frozendict(),
         member: str = "",
@@ -79,6 +80,7 @@ class PathRules:
         self._mount_points = frozenset(map(self.to_name, mount_points))
         self._disposable = [self.to_name(get_entry_path(each)) for each in disposable]
         self._persistent = [self.to_name(get_entry_path(each)) for each in persistent]
+        self._replaceable = [self.to_name(get_entry_path(each)) for each in replaceable]
 
     def to_name(self, path: str) -> str:
         """Return the name of a container's absolute path."""
@@ -110,6 +112,9 @@ class PathRules:
     def is_kept(self, name: str) -> bool:
         """Return whether the application's version of a file wins. The name of its directory doesn't decide that."""
         return _match(self._persistent, self._list_names(name)) == _EXACT
+
+    def is_replaceable(self, name: str) -> bool:
+        return bool(_match(self._replaceable, self._list_names(name)))
 
 
 def list_mount_points(container: ContainerSpec) -> list[str]:
@@ -144,6 +149,8 @@ class CheckoutPlan(NamedTuple):
     """The disposable directories that are replaced as a whole, so that they keep nothing from the previous build."""
     conflicts: list[str]
     kept: list[str]
+    displaced: list[str]
+    """The paths among ``writes`` whose current content must be saved first."""
 
 
 def iter_parents(path: str) -> Iterator[str]:
@@ -168,7 +175,7 @@ def plan_checkout(old: Index, new: Index, found: Mapping[str, str], rules: PathR
 
     As in Git, a file that the application has deleted is no conflict. A changed one that is no longer shipped stays.
     """
-    plan, skipped = CheckoutPlan([], [], [], [], []), set[str]()
+    plan, skipped = CheckoutPlan([], [], [], [], [], []), set[str]()
     for path, content in sorted(found.items()):
         if not skipped.isdisjoint(iter_parents(path)):
             continue
@@ -183,6 +190,9 @@ def plan_checkout(old: Index, new: Index, found: Mapping[str, str], rules: PathR
             if is_unchanged or is_disposable:
                 plan.removals.insert(0, path)
         elif is_unchanged or is_disposable or content in {entry.content, DIRECTORY}:
+            plan.writes.append(path)
+        elif rules.is_replaceable(name) and not rules.is_kept(name):
+            plan.displaced.append(path)
             plan.writes.append(path)
         else:
             (plan.kept if rules.is_kept(name) else plan.conflicts).append(name)

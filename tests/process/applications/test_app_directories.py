@@ -126,7 +126,15 @@ def test_conflict_stops_release_and_each_choice_works(tmp_path: Path) -> None:
         shop.write(second="3")
         shop.follow(shop.swarmctl(*DEPLOY, code=1).stderr, "to replace")
         shop.swarmctl(*DEPLOY)
-        assert shop.run("cat first second") == "mine3"
+        assert shop.run("cat first second .swarmbus-kept/*/second; echo -n again > second") == "mine3mine"
+        shop.write(code="3")
+        shop.swarmctl(*DEPLOY)
+        assert shop.run("cat second; echo -n mine > code") == "again"
+
+        shop.swarmctl("app", "scale", "-a", "shop", "worker=0")
+        wait_until(lambda: not shop.swarmctl("service", "ps", "-q", "shop_worker").stdout, "the service has no task")
+        shop.write(code="4")
+        assert "both the application and this release changed code" in shop.swarmctl(*DEPLOY, code=1).stderr
 
 
 @pytest.mark.ci

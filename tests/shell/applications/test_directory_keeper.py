@@ -131,6 +131,17 @@ def test_persistent_path_inside_disposable_one_survives_release(node: Node, disp
     assert read_tree(node.locate(node.start("web", {shipped: "2"}, *env))) == {shipped: "2", path: "mine"}
 
 
+@pytest.mark.parametrize("written", [("db", "db-wal"), ("db/inner/file",)])
+def test_replaced_data_is_saved_with_its_journal(node: Node, written: tuple[str, ...]) -> None:
+    old = node.start("web", {})
+    for each in written:
+        node.write(old, each)
+    node.stop(old)
+    files = read_tree(node.locate(node.start("web", {"db": "2"}, "REPLACEABLE_PATHS=db")))
+    assert files.pop("db") == "2"
+    assert {path.split("/", 2)[2]: text for path, text in files.items()} == dict.fromkeys(written, "mine")
+
+
 def test_one_service_cannot_declare_data_of_another_disposable(node: Node) -> None:
     node.write(node.start("web", {}), "upload")
     node.start("worker", {}, "DISPOSABLE_PATHS=*")

@@ -14,7 +14,7 @@ from swarmbus.dispatcher.core.orchestrator.one_off_tasks import (
     SCHEDULE_TIMEOUT_S,
     OneOffCleanupLoop,
 )
-from swarmbus.features.applications.core.one_off_spec import build_one_off_command, build_one_off_spec
+from swarmbus.features.applications.core.one_off_command import build_one_off_command
 from swarmbus.features.applications.detection.procfile import parse_procfile_command
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service
@@ -33,6 +33,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expires_with_stack, expiry_label_value
+from swarmbus.operations.one_off_spec import build_one_off_spec
 from tests.support.simulated.convergence import MemorySwarm
 
 RUN = "shop_run-1"

@@ -13,7 +13,6 @@ from swarmbus.cli.formatting.redaction import redact_secrets
 from swarmbus.cli.formatting.tables import build_service_rows
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.cli.subcommands.service_flags import add_service_create_flags, add_service_update_flags
-from swarmbus.features.applications.core.one_off_spec import build_one_off_spec
 from swarmbus.features.applications.detection.procfile import render_stack_file
 from swarmbus.features.applications.workflows.source.app_stack_file import _get_current_scaling
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, format_plan, plan_services
@@ -31,6 +30,7 @@ from swarmbus.kit.model.syntax.flatten import to_json_value
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.one_off_spec import build_one_off_spec
 from swarmbus.operations.scaling import build_no_task_error
 from swarmbus.spec.flags.service import apply_update_flags, build_spec_from_create_flags
 from swarmbus.spec.scaling_warnings import find_scaling_warnings

@@ -192,7 +192,10 @@ class AppDirectoryKeeper:
         finally:
             self.report(name)
         return model.ReleaseCheckResult(
-            conflicts=limit_paths(plan.conflicts), kept=limit_paths(plan.kept), unsaved=limit_paths(unsaved)
+            conflicts=limit_paths(plan.conflicts),
+            kept=limit_paths(plan.kept),
+            displaced=limit_paths([*map(rules.get_name, plan.displaced)]),
+            unsaved=limit_paths(unsaved),
         )
 
     def on_task_change(self, entry: ManagedTask) -> None:

@@ -163,6 +163,7 @@ class NodeDirectories:
         return PathRules(
             _list_disposable(envs),
             {*model.list_declared_paths(each, PERSISTENT_PATHS) for each in envs},
+            {*model.list_declared_paths(each, model.REPLACEABLE_PATHS) for each in envs},
             roots={} if checkout == NO_CHECKOUT else read_roots(checkout),
             member=max(map(model.find_member_directory, tasks), default=""),
             mount_points={*list_mount_points(each.container) for each in tasks},

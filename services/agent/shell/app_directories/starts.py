@@ -88,6 +88,7 @@ class DirectoryStarter:
         ):
             app = get_spec_stack(entry.spec) if PROGRAM in entry.spec.annotations.labels else ""
             raise api.Rejected("; ".join(model.describe_conflicts(app, env, limit_paths(plan.conflicts))))
+        await run_to_end(transfers.set_aside, main, plan.displaced)
         await run_to_end(directory.switch_main, new, plan)
         self._node.clean.discard(new)
         return main

@@ -90,6 +90,20 @@ def keep_files(source: Location, name: str, main: Checkout, paths: Collection[st
     raise AssertionError("nothing collides in a new directory")
 
 
+def set_aside(main: Checkout, paths: Collection[str]) -> None:
+    """Move files or directories to ``KEPT_DIRECTORY``. SQLite would apply a journal to the database that replaces its own."""
+    name = f"replaced-{secrets.token_hex(4)}"
+    for path in paths:
+        root, _, relative = path.partition("/")
+        found = [
+            relative + each for each in ("", "-wal", "-shm", "-journal") if read_content_at(main.path, path + each, ())
+        ]
+        if read_content_at(main.path, path, ()) == DIRECTORY:
+            found += (f"{relative}/{each}" for each in Location(main.path, path).list_files())
+        keep_files(source := Location(main.path, root), name if root == APP_ROOT else f"{name}/{root}", main, found)
+        source.remove(found)
+
+
 def _merge_or_keep(source: Location, paths: Collection[str], main: Checkout, path: str, name: str) -> None:
     if not _merge(source, paths, Location(main.path, path), main.is_shipped):
         keep_files(source, name, main, paths)

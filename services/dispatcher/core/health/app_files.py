@@ -34,7 +34,7 @@ def find_app_file_issues(context: IssueContext, service: Service) -> Iterator[Is
                 text, *hints = model.describe_unsaved(app, service.spec.task.container.env, paths)
                 yield issue(f"{stack}: {text}", f"unsaved-files:{node_id}", remedy=suggest("; ".join(hints)))
             if own.kept_path:
-                text = f"two tasks of {stack} wrote different versions of a file, and {service.name} has only one"
+                text = f"{stack} has two versions of a file, and {service.name} uses only one"
                 remedy = suggest(
                     f"the other is in the application's directory {model.KEPT_DIRECTORY} "
                     f"({sanitize_status_text(own.kept_path)} on {node}): move what you need, and then delete it"

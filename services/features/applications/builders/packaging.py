@@ -34,7 +34,7 @@ from swarmbus.features.applications.detection.command_tokens import list_command
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.storage.app_directories import DISPOSABLE_PATHS, PERSISTENT_PATHS
+from swarmbus.kit.model.storage.app_directories import PATH_VARIABLES
 from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES
 from swarmbus.kit.runtime.package_prefix import PREFIX_DIRECTORY
 from swarmbus.operations.packages.build_cache import walk_files
@@ -148,7 +148,7 @@ def select_build_variables(
     entries = (entry.partition("=") for spec in reversed(specs) for entry in spec.task.container.env)
     masked = {name: _mask_database_setting(name, value) if name in attached else value for name, _, value in entries}
     found = {name: value for name, value in masked.items() if value is not None} | dict(app_variables)
-    for name in (PERSISTENT_PATHS, DISPOSABLE_PATHS):  # Variables are in the cache key, and these affect no build.
+    for name in PATH_VARIABLES:  # Variables are in the cache key, and these affect no build.
         found.pop(name, None)
     return {name: _replace_templates(name, value) for name, value in found.items()} | dict(args)
 

@@ -1,4 +1,4 @@
-"""Validates the variables ``PERSISTENT_PATHS`` and ``DISPOSABLE_PATHS``."""
+"""Validates the ``PATH_VARIABLES``."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Final
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.storage.app_directories import (
-    DISPOSABLE_PATHS,
     NAME_SUFFIX,
     PATH_PATTERN,
     PATHS_MAX,
+    PERSISTENT_PATHS,
     get_entry_path,
     is_covered,
 )
@@ -23,7 +23,7 @@ _RESERVED: Final = (
 
 
 def parse_paths(variable: str, texts: Iterable[str]) -> tuple[str, ...]:
-    """Return the entries of one of the two variables. Raises InvalidArgument."""
+    """Return the entries of one of the variables. Raises InvalidArgument."""
     entries = tuple(dict.fromkeys(filter(None, map(str.strip, texts))))
     if len(entries) > PATHS_MAX:
         raise InvalidArgument.at(variable, f"must have at most {PATHS_MAX} paths", hint="name a directory")
@@ -38,7 +38,7 @@ def parse_paths(variable: str, texts: Iterable[str]) -> tuple[str, ...]:
             hint = "separate paths with commas, and use no `.` or `..`, as in db.sqlite3,uploads,*.lock"
             raise InvalidArgument.at(variable, "has an invalid path", quoted, hint)
         is_reserved = is_covered(path, _RESERVED) or any(is_covered(each, [path]) for each in _RESERVED)
-        if is_reserved and variable != DISPOSABLE_PATHS:
+        if is_reserved and variable == PERSISTENT_PATHS:
             raise InvalidArgument.at(
                 variable, "would hide a system directory", quoted, "name a path that has only data"
             )

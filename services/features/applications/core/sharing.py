@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.protection import Protection
-from swarmbus.features.applications.core.one_off_spec import build_one_off_spec
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.ids import ServiceId
@@ -30,6 +29,7 @@ from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
 from swarmbus.kit.state.transaction import Action, StoredObjectChange
+from swarmbus.operations.one_off_spec import build_one_off_spec
 
 
 def put_objects(state: StoreState, objects: Iterable[Object]) -> None:

@@ -20,7 +20,7 @@ from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.app_sharing import names_loopback_server
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.storage.app_directories import DISPOSABLE_PATHS, PERSISTENT_PATHS
+from swarmbus.kit.model.storage.app_directories import PATH_VARIABLES, PERSISTENT_PATHS
 from swarmbus.kit.model.workloads.app_variables import (
     DISABLE_FROZEN_LOCKFILE,
     FIXED_PORT,
@@ -183,7 +183,7 @@ def check_variables(changes: Changes) -> None:
             raise InvalidArgument.at(name, "must be UTF-8 text without null bytes", hint="encode it with base64")
         if len(f"{name}={value}".encode()) > VARIABLE_BYTES_MAX:
             raise InvalidArgument.at(name, f"must be at most {VARIABLE_BYTES_MAX} bytes", hint="use a secret instead")
-        if name in {PERSISTENT_PATHS, DISPOSABLE_PATHS}:
+        if name in PATH_VARIABLES:
             parse_paths(name, value.split(","))
 
 

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from msgspec.structs import replace
 
 from swarmbus.client.task_exec import ExecSession
-from swarmbus.features.applications.core.one_off_spec import build_one_off_command, build_one_off_spec
+from swarmbus.features.applications.core.one_off_command import build_one_off_command
 from swarmbus.features.applications.detection.procfile import WEB
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
@@ -28,6 +28,7 @@ from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
+from swarmbus.operations.one_off_spec import build_one_off_spec
 from swarmbus.operations.one_off_tasks import open_one_off_task
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import add_variables, fetch_variables

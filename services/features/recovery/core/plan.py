@@ -79,6 +79,7 @@ from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Mount, ServiceSpec, is_job
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
+from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.storage.local_volumes import (
     UNKNOWN_NODE,
     HeldVolume,
@@ -366,7 +367,8 @@ class _Planner:
         self._notes += notes
         if not (is_claimed or is_system_service(service.spec)):
             for key in sorted(next(iter_slot_volumes(service), set()) - self._saved_pins.keys()):
-                self._note(f"volume {key.name} starts empty, because only pinned volumes are backed up")
+                if key.name != get_app_directory(service.spec.task):  # That is a volume only if it has data.
+                    self._note(f"volume {key.name} starts empty, because only pinned volumes are backed up")
         for mount in filter(_is_data_directory, service.spec.task.container.mounts):
             text = describe_host_path(service.name, mount.source)
             self._note(text, suggest("if the new host lacks it, copy it there, or create it to start without its data"))

@@ -25,6 +25,9 @@ PERSISTENT_PATHS: Final = "PERSISTENT_PATHS"
 """The variable with the paths that are data in any case. An absolute one gets its own volume."""
 DISPOSABLE_PATHS: Final = "DISPOSABLE_PATHS"
 """The variable with the paths that aren't data, in addition to the built-in ones."""
+REPLACEABLE_PATHS: Final = "REPLACEABLE_PATHS"
+"""The variable with the files whose shipped version wins a conflict. The application's goes to ``KEPT_DIRECTORY``."""
+PATH_VARIABLES: Final = (PERSISTENT_PATHS, DISPOSABLE_PATHS, REPLACEABLE_PATHS)
 KEPT_DIRECTORY: Final = ".swarmbus-kept"
 """Holds the files that a task wrote outside the directory, if the directory has other versions of them."""
 CHECK_COMMAND: Final = ("swarmbus-check-app-directory",)
@@ -75,6 +78,8 @@ class ReleaseCheckResult(Value, frozen=True, kw_only=True):
     """The paths that both the application and the release have changed."""
     kept: tuple[str, ...] = ()
     """The conflicts that ``PERSISTENT_PATHS`` decides in the application's favor."""
+    displaced: tuple[str, ...] = ()
+    """The conflicts that ``REPLACEABLE_PATHS`` decides in the release's favor."""
     unsaved: tuple[str, ...] = ()
     """The files that only the container has."""
 
@@ -141,7 +146,7 @@ def describe_conflicts(app: str, env: Sequence[str], paths: Sequence[str]) -> It
     files = [each if is_file_entry(each) else f"file:{each}" for each in paths]
     yield f"both the application and this release changed {format_paths(paths)}"
     yield f"to keep the application's version, {format_declaration(app, PERSISTENT_PATHS, env, files)}, and deploy again"
-    yield f"to replace it with the release's, {format_declaration(app, DISPOSABLE_PATHS, env, paths)}, and deploy again"
+    yield f"to replace it with the release's and save a copy, {format_declaration(app, REPLACEABLE_PATHS, env, paths)}, and deploy again"
 
 
 def describe_unsaved(app: str, env: Sequence[str], paths: Sequence[str]) -> Iterator[str]:

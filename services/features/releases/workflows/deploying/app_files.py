@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
 
 import msgspec
 
@@ -11,17 +13,25 @@ from swarmbus.features.releases.records import PlanAction, ReleaseStep
 from swarmbus.features.releases.workflows.planning.plan import ServiceStep
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_node_up, is_task_serving
-from swarmbus.kit.model.objects import Task, get_spec_stack
+from swarmbus.kit.model.objects import Node, Task, get_spec_stack
 from swarmbus.kit.model.previous_release.linked_paths import check_nodes_are_upgraded, is_outdated
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.storage import app_directories as model
 from swarmbus.kit.model.storage.local_volumes import is_app_directory
+from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.persistent_paths import format_directory_name, needs_directory
+from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_visible_volumes
+from swarmbus.operations.one_off_spec import build_one_off_spec
+from swarmbus.operations.one_off_tasks import open_one_off_task
+
+_IDLE_CHECK_S: Final = 120.0
 
 
 async def check_app_files(context: Context, steps: Sequence[ServiceStep | ReleaseStep], *, may_drop: bool) -> None:
@@ -47,9 +57,11 @@ async def check_app_files(context: Context, steps: Sequence[ServiceStep | Releas
     # The last task of a service that is asleep or down still leads to its node.
     last = {each.service_id: each for each in started}
     checked = [each for each in started if is_task_serving(each) or each is last[each.service_id]]
-    results = await asyncio.gather(*(_check_task(context, each, specs[each.service_id]) for each in checked))
-    for task, result in zip(checked, results, strict=True):
-        spec = specs[task.service_id]
+    idle = await _list_unchecked(context, specs, checked, nodes)
+    checks = [(specs[each.service_id], _check_task(context, each, specs[each.service_id])) for each in checked]
+    checks += ((specs[each], _check_idle_service(context, each, specs[each])) for each in idle)
+    results = await asyncio.gather(*(check for _, check in checks))
+    for (spec, _), result in zip(checks, results, strict=True):
         app, env = get_spec_stack(spec) if is_app_process(spec) else "", spec.task.container.env
         if result.conflicts:
             raise _build_error(*model.describe_conflicts(app, env, result.conflicts))
@@ -57,11 +69,48 @@ async def check_app_files(context: Context, steps: Sequence[ServiceStep | Releas
             raise _build_error(*model.describe_unsaved(app, env, result.unsaved))
     if kept := sorted({*each.kept for each in results}):
         context.output.print_to_stderr(f"keeping the application's version of {model.format_paths(kept)}")
+    if displaced := sorted({*each.displaced for each in results}):
+        context.output.print_to_stderr(
+            f"replacing {model.format_paths(displaced)}; the application's version goes to {model.KEPT_DIRECTORY}"
+        )
+
+
+async def _list_unchecked(
+    context: Context, specs: Mapping[ServiceId, ServiceSpec], checked: Sequence[Task], nodes: Sequence[Node]
+) -> list[ServiceId]:
+    """Return a service for each directory with data that no task leads to. Raises FailedPrecondition if its node is down."""
+    services = {model.get_app_directory(spec.task): service_id for service_id, spec in specs.items()}
+    seen = {(model.get_app_directory(specs[each.service_id].task), each.node_id) for each in checked}
+    found = []
+    for volume in await list_visible_volumes(context.client) if services else ():
+        node = next((each for each in nodes if each.id == volume.node_id), None)
+        if node is None or not volume.kept or volume.name not in services or (volume.name, node.id) in seen:
+            continue
+        if not is_node_up(node):
+            raise FailedPrecondition(
+                f"cannot check the files that the application has written, because their node {node.name} is down",
+                hint=f"start that node; if it is lost, see `swarmctl why {specs[services[volume.name]].annotations.name}`",
+            )
+        if node.spec.availability is Availability.ACTIVE and not (volume.missing or is_outdated(node)):
+            found.append(services[volume.name])
+    return found
+
+
+async def _check_idle_service(context: Context, service_id: ServiceId, spec: ServiceSpec) -> model.ReleaseCheckResult:
+    """Check through a one-off task of the current version. A version that can't start must not block its replacement."""
+    source = await context.client.services.get(service_id)
+    name = f"check-{SystemIds().new('run')[:8]}"
+    name = f"{get_spec_stack(spec)}_{name}"[:NAME_LENGTH_MAX].strip("_-")
+    one_off = build_one_off_spec(source, name, await list_visible_volumes(context.client), ())
+    with suppress(SwarmError, TimeoutError):
+        async with asyncio.timeout(_IDLE_CHECK_S), open_one_off_task(context, one_off) as task_id:
+            return await _check_task(context, (await context.client.tasks.get(task_id)).task, spec)
+    return model.ReleaseCheckResult()
 
 
 async def _check_task(context: Context, task: Task, spec: ServiceSpec) -> model.ReleaseCheckResult:
     container = spec.task.container
-    env = tuple(x for x in container.env if x.partition("=")[0] in {model.PERSISTENT_PATHS, model.DISPOSABLE_PATHS})
+    env = tuple(x for x in container.env if x.partition("=")[0] in model.PATH_VARIABLES)
     check = model.ReleaseCheck(image=container.image, env=env, mount_targets=tuple(x.target for x in container.mounts))
     try:
         _, output, _ = await context.client.exec.run(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
+from typing import Final
 
 from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.features.releases.core.steps import has_step_result
@@ -11,6 +12,8 @@ from swarmbus.kit.messages.control import Filters, TaskList
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_serving
 from swarmbus.kit.model.objects import Service, get_allocated_ports
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,
@@ -21,21 +24,41 @@ from swarmbus.kit.model.workloads.completion import (
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.kit.model.workloads.spec_equivalence import is_task_up_to_date
 from swarmbus.kit.model.workloads.writers import is_long_running
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
+
+_RESUME_S: Final = 60.0
+_POLL_S: Final = 0.2
 
 
 async def describe_failed_release(context: Context, plan: ReleasePlan, status: ReleaseStatus) -> list[str]:
     services = await list_stack_services(context, plan.stack)
     if not services or status.state is ReleaseState.SUPERSEDED:
         return []
-    listed = await context.client.tasks.list_with_specs(Filters(service_ids=tuple(each.id for each in services)))
+    # A release command has stopped the processes that share its data, and they start again by themselves.
+    failed = {each.service for each in status.errors}
+    paused = [each for each in services if get_app_directory(each.spec.task) and each.name not in failed]
+    listed = TaskList()
+    async for _ in Poll(context.clock, _RESUME_S, _POLL_S):
+        listed = await context.client.tasks.list_with_specs(Filters(service_ids=tuple(each.id for each in services)))
+        if not any(_is_resuming(each, listed) for each in paused):
+            break
     ready = {each.id for each in await context.client.nodes.list() if is_node_ready(each)}
     history = await context.client.releases.list(plan.stack)
     is_first = all(step.old is None for step in plan.all_steps) or (
         bool(history) and not any(map(_has_worked, history))
     )
     return list(_describe(plan, status, services, listed, ready, is_first=is_first))
+
+
+def _is_resuming(service: Service, listed: TaskList) -> bool:
+    tasks = [each for each in listed.tasks if each.service_id == service.id]
+    last = max((each for each in tasks if each.status.state.terminal), key=lambda x: x.meta.created_at, default=None)
+    is_stopped = last is not None and last.status.state is TaskState.SHUTDOWN
+    return (
+        is_stopped and is_long_running(service.spec) and not is_asleep(service) and not any(map(is_task_serving, tasks))
+    )
 
 
 def _has_worked(release: Release) -> bool:

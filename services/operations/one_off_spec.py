@@ -1,4 +1,4 @@
-"""Derives the service and the command of a one-off task from one of an application's services. Does no I/O.
+"""Derives the service of a one-off task from one of an application's services. Does no I/O.
 
 Invariants:
 
@@ -10,19 +10,15 @@ Invariants:
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Collection, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.detection.procfile import parse_procfile_command
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Service
-from swarmbus.kit.model.previous_release.linked_paths import split_links
-from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.storage.app_directories import get_app_directory
@@ -72,21 +68,6 @@ def build_one_off_spec(
     annotations = specs.Annotations(name=name, labels={**labels, ONE_OFF_LABEL: source.name})
     one_off = specs.ServiceSpec(annotations=annotations, task=task, mode=specs.ReplicatedJob())
     return with_directory(one_off, get_app_directory(spec.task))
-
-
-def build_one_off_command(source: specs.ServiceSpec, command: Sequence[str]) -> tuple[str, ...]:
-    """Return the arguments that run a user's command, after the source service's profile scripts.
-
-    A single argument that contains spaces is a shell command line.
-    """
-    is_line = len(command) == 1 and len(command[0].split()) > 1
-    _, own = split_links(get_argv(source.task.container))
-    *shell, script = own or ("",)
-    setup = script.rpartition("\n")[0] if tuple(shell) == parse_procfile_command("")[:-1] else ""
-    if not setup and not is_line:
-        return tuple(command)
-    line = command[0] if is_line else f"exec {shlex.join(command)}"
-    return parse_procfile_command(f"{setup}\n{line}".lstrip("\n"))
 
 
 def _resolve_volumes(
