@@ -20,6 +20,7 @@ from swarmbus.features.volume_backups.workflows import restore_tests
 from swarmbus.features.volume_backups.workflows.jobs import build_restore_job_spec, get_job_repository
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.messages import control
+from swarmbus.kit.model import specs
 from swarmbus.kit.model.objects import EngineDescription, JobStatus, LocalVolume, SavedVolume, Service, Task
 from swarmbus.kit.model.specs import Mount, NetworkSpec, Platform
 from swarmbus.kit.model.states import MountType, TaskState
@@ -302,3 +303,13 @@ def test_volume_backup_reports_run_that_replaced_its_own(cluster: Cluster, is_mo
     cluster.prepare()
     cluster.server.run = run
     assert expected in run_cli(cluster.capsys, "volume", "backup", "data", code=int(is_moved))
+
+
+@pytest.mark.parametrize(("test", "is_kept"), [(("HTTP", "/"), False), (("TCP", "80"), False), (("CMD", "true"), True)])
+def test_copy_of_container_has_only_health_check_that_needs_no_network(test: tuple[str, ...], is_kept: bool) -> None:
+    container = specs.ContainerSpec(image="site", health_check=specs.HealthCheck(test=test))
+    task = specs.TaskSpec(driver="docker", container=container)
+    service = Service(id="s", spec=specs.ServiceSpec(annotations=specs.Annotations(name="web"), task=task))
+    user = restore_tests.VolumeUser(service, 1, frozenset())
+    copy = restore_tests.restore_test_spec(user, name="copy", volume="copy", node="n1", network=None)
+    assert (copy.task.container.health_check is not None) == is_kept

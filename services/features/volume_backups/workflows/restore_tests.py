@@ -322,6 +322,8 @@ def _select_service(users: Sequence[VolumeUser], volume: str, name: str | None) 
     if name is not None and name not in names:
         hint = f"the volume is mounted by {', '.join(names)}" if names else "no service mounts the volume"
         raise InvalidArgument.at("--service", f"does not mount {volume}", name, hint)
+    if name is None and len(servers := [each for each in users if not specs.is_job(each.service.spec)]) == 1:
+        return servers[0]
     if name is None and len(names) > 1:
         raise InvalidArgument.at(
             "--service", f"is required because several services mount {volume}", hint=", ".join(names)
@@ -435,6 +437,8 @@ def restore_test_spec(
     # Only a sandbox hides the live volume. An unset mode would become the default, which runs the copy as another user.
     isolation = SANDBOX if _is_unisolated(spec) or has_unset_isolation(spec) else container.isolation
     mounts = tuple(_adapt_mount_for_test(mount, user.sources, volume) for mount in container.mounts)
+    if is_contained and container.health_check and container.health_check.test[:1] in {("HTTP",), ("TCP",)}:
+        container = replace(container, health_check=None)  # The node can't connect to a container without a network.
     labels = select_secret_variables_label(container.labels)
     if get_app_directory(task) in user.sources:
         labels[DIRECTORY_LABEL] = volume
