@@ -21,6 +21,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 # The defaults are the values on x86, ARM, RISC-V, and s390.
+FICLONE: int = getattr(fcntl, "FICLONE", 0x40049409)
+F_OFD_SETLK: int = getattr(fcntl, "F_OFD_SETLK", 37)
 F_SETPIPE_SZ: int = getattr(fcntl, "F_SETPIPE_SZ", 1031)
 O_PATH: int = getattr(os, "O_PATH", 0o10000000)
 SEEK_DATA: int = getattr(os, "SEEK_DATA", 3)
@@ -35,6 +37,8 @@ _SYS_PIDFD_SEND_SIGNAL, _SYS_PIDFD_OPEN = 424, 434
 _POSIX_SPAWN_SETSIGDEF, _POSIX_SPAWN_SETSIGMASK, _POSIX_SPAWN_SETSID = 0x04, 0x08, 0x80
 _OPAQUE_BYTES = 1024
 """The space for one of the C library's opaque structures. The largest, ``posix_spawnattr_t``, has 336 bytes."""
+_AT_SYMLINK_NOFOLLOW, _STATX_BTIME, _STATX = 0x100, 0x800, struct.Struct("=I76xqI164x")
+"""The mask and the birth time in a ``struct statx``."""
 _UCRED = struct.Struct("iII")
 _SOL_LOCAL, _LOCAL_PEERCRED, _XUCRED = 0, 1, struct.Struct("4xI68x")
 """macOS's socket option for the peer's credentials, and the UID in its ``struct xucred``."""
@@ -54,6 +58,16 @@ def get_peer_credentials(connected: socket.socket) -> tuple[int, int, int]:
 
 def fdatasync(descriptor: int) -> None:
     getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
+def read_birth_time_ns(directory: int, name: str) -> int | None:
+    """Return when a file was created, or None if its file system doesn't record that. Follows no link."""
+    import ctypes  # noqa: PLC0415 - slow to import, and most programs don't need it
+
+    status = ctypes.create_string_buffer(_STATX.size)
+    call_libc("statx", directory, os.fsencode(name), _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, status)
+    mask, seconds, nanoseconds = _STATX.unpack(status.raw)
+    return seconds * 10**9 + nanoseconds if mask & _STATX_BTIME else None
 
 
 def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:

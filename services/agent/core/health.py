@@ -37,7 +37,7 @@ class ProbeResult(Struct, frozen=True):
 
 
 class ProbeSkipped(Struct, frozen=True):
-    """The probe couldn't run because the container engine was unavailable. This doesn't affect the task's health."""
+    """The container engine was unavailable, or a backup paused the task. This doesn't affect the task's health."""
 
 
 Event = ProbeTimerExpired | ProbeResult | ProbeSkipped

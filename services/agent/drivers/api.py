@@ -136,6 +136,8 @@ class DriverContext:
     """Returns whether an operator may have chosen a task's registry, which then must not be loopback or link-local."""
     is_task_finished: Callable[[TaskId], bool] = lambda _: False
     """Returns whether the agent has recorded a task's final state. Such a task must never run again."""
+    was_paused_since: Callable[[float], bool] = lambda _: False
+    """Returns whether a backup has paused tasks since a wall-clock time. A probe that failed meanwhile doesn't count."""
     free_space: Callable[[], Awaitable[None]] = _free_nothing
     """Runs an urgent cleanup of the whole node, including this driver. Call it and retry before raising NoSpace."""
     clock: Clock
@@ -475,7 +477,10 @@ class UsageSource:
 
 @runtime_checkable
 class SupportsUsageSource(Protocol):
-    """A controller whose task the agent can measure directly, which is cheaper than calling ``stats`` repeatedly."""
+    """A controller whose task the agent can measure directly, which is cheaper than calling ``stats`` repeatedly.
+
+    A backup also pauses the task through its cgroups, or else through the session of its main process.
+    """
 
     async def locate_usage(self) -> UsageSource | None:
         """Return the source of a started task's usage figures, or None if the agent must call ``stats``."""

@@ -99,13 +99,13 @@ def remove_entry(directory: int, name: str) -> None:
 
 
 def walk_tree(
-    top: Path, below: str = "", is_entered: Callable[[str], bool] = lambda _: True
+    top: Path, below: str = "", is_entered: Callable[[str], bool] = lambda _: True, depth_max: int = DEPTH_MAX
 ) -> Iterator[tuple[str, int, str, os.stat_result]]:
     """Yield the relative path, parent, name, and status of each entry, parents first. A missing directory has none."""
 
     def walk(parent: int | Path, name: str, prefix: str) -> Iterator[tuple[str, int, str, os.stat_result]]:
-        if prefix.count("/") > DEPTH_MAX:
-            raise OSError(errno.ELOOP, f"directories are nested more than {DEPTH_MAX} deep")
+        if prefix.count("/") > depth_max:
+            raise OSError(errno.ELOOP, f"directories are nested more than {depth_max} deep")
         with (
             suppress(FileNotFoundError, NotADirectoryError),
             open_directory(parent, name) as directory,

@@ -41,6 +41,7 @@ from swarmbus.agent.shell.storage_report import StorageReporter
 from swarmbus.agent.shell.task_sockets import TaskSockets
 from swarmbus.agent.shell.tasks import TaskRunner
 from swarmbus.agent.shell.usage import TaskUsageMonitor
+from swarmbus.agent.shell.volume_copy_pauses import WriterPauses
 from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyContext
 from swarmbus.agent.shell.volumes import ClusterVolumeMounter
 from swarmbus.kit.bus.ports import parse_address
@@ -92,6 +93,7 @@ class AgentApp(DeferredReadinessMixin):
         advertised = self._get_advertise_address()
         self._local = own_address(advertised) if advertised else ""
         """The local address on which task ports are opened. Empty means all of the host's addresses."""
+        self._pauses = WriterPauses(settings.state_dir / "worker", runtime.clock, lambda: self.tasks)
         self._drivers = TaskDriverRegistry(self._build_driver_context(), create_driver)
         self._database = TaskDatabase(settings.state_dir / "worker")
         self._records = HostRecords(settings.state_dir / "worker")
@@ -115,6 +117,7 @@ class AgentApp(DeferredReadinessMixin):
         self._status_commands = StatusCommandRunner(runtime.clock, self._find_task)
         self._leases = LeaseClient(runtime.bus, runtime.node.facts.node_id, lambda: self._link.managers)
         self._sockets = TaskSockets(TaskFileStore.of(settings.state_dir), self._leases.send, self._find_task)
+        self._copies = self._create_copy_context()
         self.tasks = TaskRunner(
             sockets=self._sockets,
             free_space=self._free_space_for_task,
@@ -127,13 +130,13 @@ class AgentApp(DeferredReadinessMixin):
             node=self._build_node_facts(),
             secret_drivers=SecretDriverClient(settings.secret_drivers_path, self._build_node_facts()),
             outbox=outbox,
-            health=HealthCheckRunner(runtime.clock, self._local),
+            health=HealthCheckRunner(runtime.clock, self._local, self._pauses.was_paused_since),
             volume_path=self._volumes.machine.path,
             on_finished=self._volumes.notify_tasks_changed,
             on_mount=self._local_volumes.request_scan,
             on_change=self._on_task_change,
             overlay=self._overlay,
-            copies=self._create_copy_context(),
+            copies=self._copies,
         )
         self._disks = DiskUsageMonitor(self._list_storage_directories, self._on_disks_checked)
         kills_file = settings.state_dir / "worker" / "memory-kills.json"
@@ -216,6 +219,7 @@ class AgentApp(DeferredReadinessMixin):
             lambda volume: self.tasks.find_volume_user(volume),  # noqa: PLW0108 - self.tasks is created later
             lambda: self.tasks.retry_volume_blocked_tasks(),  # noqa: PLW0108 - self.tasks is created later
             self._foreign_writers,
+            self._pauses,
         )
 
     def _create_session(self, outbox: TaskStatusOutbox, advertised: str) -> DispatcherSession:
@@ -268,6 +272,7 @@ class AgentApp(DeferredReadinessMixin):
 
     async def start(self) -> None:
         """Load the drivers and adopt all existing tasks."""
+        await self._pauses.resume_leftovers()
         await self._refresh_drivers()
         await self._volumes.refresh_drivers()
         self._volumes.load_recorded_volumes()
@@ -301,6 +306,7 @@ class AgentApp(DeferredReadinessMixin):
             self._owner.spawn("usage", self._usage.run()),
             self._owner.spawn("log archive", self.tasks.log_archive.run()),
             self._owner.spawn("application directories", self.tasks.files.run()),
+            self._owner.spawn("volume copies", self._copies.clean_up_periodically()),
             self._owner.spawn("image copies", self._image_copier.run()),
             self._owner.spawn("image stores", self._image_stores.serve()),
             self._owner.spawn("image verification", self._image_stores.verify_periodically()),
@@ -402,6 +408,7 @@ class AgentApp(DeferredReadinessMixin):
             checks_task_registry=lambda task_id: self.tasks.checks_registry(task_id),  # noqa: PLW0108 - tasks is set later
             is_task_finished=lambda task_id: self.tasks.is_finished(task_id),  # noqa: PLW0108 - tasks is set later
             free_space=lambda: self._collector.free_space(),  # noqa: PLW0108 - the collector is created later
+            was_paused_since=self._pauses.was_paused_since,
             node_id=facts.node_id,
             cluster_id=facts.cluster_id,
             hostname=read_host_facts(self._settings).hostname,

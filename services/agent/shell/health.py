@@ -34,8 +34,11 @@ OUTPUT_BYTES_MAX = 4 << 10
 
 
 class HealthCheckRunner:
-    def __init__(self, clock: Clock, node_addr: str) -> None:
+    def __init__(
+        self, clock: Clock, node_addr: str, was_paused_since: Callable[[float], bool] = lambda _: False
+    ) -> None:
         self._clock = clock
+        self._was_paused_since = was_paused_since
         self._prober = HealthProber(node_addr)
         self._starting_tasks = 0
 
@@ -133,9 +136,12 @@ class HealthCheckRunner:
     async def _probe_once(
         self, probe_spec: probes.Probe, controller: api.Controller, observed: api.Observed, timeout_s: float
     ) -> health.Event:
+        started_at = self._clock.wall()
         try:
             reason = await self._prober.probe(probe_spec, controller, observed, timeout_s)
         except api.Temporary:
+            return health.ProbeSkipped()
+        if reason and self._was_paused_since(started_at):
             return health.ProbeSkipped()
         return health.ProbeResult(reason, self._starting_tasks)
 

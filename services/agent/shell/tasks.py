@@ -12,8 +12,8 @@ This module contains no decision logic. Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import nullcontext
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -48,6 +48,7 @@ from swarmbus.agent.core.volume_inventory import mounted_volumes
 from swarmbus.agent.core.volume_locks import WritableLocation, get_writable_locations
 from swarmbus.agent.drivers import BUILT_IN, api
 from swarmbus.agent.shell.app_directories.keeper import AppDirectoryKeeper
+from swarmbus.agent.shell.app_directories.node_directories import is_running
 from swarmbus.agent.shell.database import StoredTask, TaskDatabase, TaskStatusChange
 from swarmbus.agent.shell.driver_calls import error_to_event, run_driver_operation
 from swarmbus.agent.shell.drivers import NoSuchDriver, TaskDriverRegistry
@@ -334,6 +335,14 @@ class TaskRunner:
                     entry, partial=True
                 )
         return None
+
+    @asynccontextmanager
+    async def hold_volume_writers(self, volume: VolumeCopy) -> AsyncGenerator[list[ManagedTask]]:
+        """Yield the started tasks that write to a local volume. Meanwhile, no release changes the volume's files."""
+        target = WritableLocation(volume.engine, volume.name)
+        async with self.files.get_lock(volume.name):
+            writers = (x for x in self.entries.values() if target in x.write_targets and x.spec.task.copies is None)
+            yield list(filter(is_running, writers))
 
     async def get_controller(self, entry: ManagedTask) -> api.Controller:
         """Return the controller of a task that has been prepared."""

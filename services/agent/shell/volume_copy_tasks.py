@@ -8,6 +8,8 @@ Invariant: once the ``before`` hook has started, the ``after`` hook runs, even i
 restarts. A marker file in ``worker/copies`` records that the ``after`` hook is due until it has run. A background
 copy (``is_background_copy``) that is being stopped doesn't wait for a task in which to run the hook.
 
+A backup of a changing volume can request a pause of the volume's writers (``volume_copy_pauses.py``).
+
 A backup with the ``stop`` option requires that the volume's writers are stopped, and the dispatcher stops them when the
 backup task reaches STARTING. The backup repository is therefore tested earlier, in ``prepare``, so that an unreachable
 destination rejects the task before anything is stopped.
@@ -35,6 +37,8 @@ from swarmbus.agent.drivers import api
 from swarmbus.agent.drivers.process.task import ProcessController
 from swarmbus.agent.shell.foreign_writers import POLL_INTERVAL_S, ForeignWriterDetector
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
+from swarmbus.agent.shell.staged_copies import remove_unused_copies
+from swarmbus.agent.shell.volume_copy_pauses import WriterPauses
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.logs import LogOptions
@@ -45,6 +49,7 @@ from swarmbus.kit.model.storage import volume_copies
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.task_declarations import RestoreTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.host.system_commands import run_program
 from swarmbus.kit.runtime.log import Log
@@ -64,7 +69,8 @@ ERROR_CHARACTERS_MAX: Final = 500
 """Number of characters from the end of a failed hook's output that are included in the task's error."""
 RETRY_MAX_S: Final = 30.0
 CHECK_INTERVAL_S: Final = 0.2
-"""How often to check whether a backup has read its volume while other tasks wait for it."""
+"""How often to check whether a backup has read its volume, or has requested a pause."""
+CLEANUP_INTERVAL_S: Final = 60.0
 _AFTER: Final = "after"
 _CLONE: Final = "clone"
 _RESULT: Final = "saved.json"
@@ -84,6 +90,7 @@ class VolumeCopyContext:
         find_user: FindUser,
         on_read: Callable[[], None],
         foreign_writers: ForeignWriterDetector,
+        pauses: WriterPauses,
     ) -> None:
         """``on_read`` is called when a backup has finished with its volume, so that other tasks may write to it again."""
         self._directory = worker_dir / "copies"
@@ -91,7 +98,18 @@ class VolumeCopyContext:
         self.find_user = find_user
         self.on_read = on_read
         self.foreign_writers = foreign_writers
+        self.pauses = pauses
         self.log = Log("copies")
+
+    async def clean_up_periodically(self) -> None:
+        """Delete the staged copies that backups no longer need, and resume any task that is still paused."""
+        while True:
+            await asyncio.sleep(CLEANUP_INTERVAL_S)
+            await self.pauses.resume_leftovers()
+            try:
+                await asyncio.to_thread(remove_unused_copies, self._directory, SystemClock().wall())
+            except OSError as error:
+                self.log.warning("failed to remove staged copy", reason=str(error))
 
     async def volume_path(self, copied: VolumeCopy) -> Path:
         """Return the path of a volume, or the path where a new one will be created. Raises Rejected."""
@@ -216,7 +234,7 @@ class VolumeCopyController:
         except api.TaskGone:
             await self._require_exclusive_access()
             source_dir = await self._copies.volume_path(self._copy)
-            needs_user = self._copy.before or (self._copy.is_backup and not self._copy.stop)
+            needs_user = self._copy.before or self._copy.after
             is_unused = needs_user and await self._copies.find_user(self._copy) is None
             # A background copy also covers stopped services and removed stacks, whose files are at rest.
             has_hooks = not (self._is_background and is_unused)
@@ -228,10 +246,8 @@ class VolumeCopyController:
                 ) from None
             if has_hooks and self._copy.after:
                 write_atomic(self._after_marker, b"")
-            if is_unused:
-                self._copies.get_task_file_path(self._id, volume_copies.UNUSED_FILE).touch()
             if has_hooks and self._copy.before:
-                self._copies.get_task_file_path(self._id, volume_copies.HOOK_STARTED_FILE).touch()
+                self._copies.get_task_file_path(self._id, volume_copies.HOOK_STARTED_FILE).write_text(self._copy.before)
                 try:
                     output = await self._run_hook("before", self._copy.before)
                 except api.Failed:
@@ -279,6 +295,8 @@ class VolumeCopyController:
             async with TaskOwner("copy") as owner:
                 if self._copy.stop:
                     owner.spawn("read", self._signal_when_read())
+                elif self._copy.is_backup:
+                    owner.spawn("pauses", self._pause_on_request())
                 if self._copy.stop or self._copy.is_new:
                     owner.spawn("foreign users", self._stop_on_conflict())
                 end = await self._inner.wait()
@@ -309,6 +327,13 @@ class VolumeCopyController:
         while not self._copies.has_finished_reading_volume(self._id):  # noqa: ASYNC110 - the backup command signals through a file
             await asyncio.sleep(CHECK_INTERVAL_S)
         self._copies.on_read()
+
+    async def _pause_on_request(self) -> None:
+        request = self._copies.get_task_file_path(self._id, volume_copies.PAUSE_REQUEST_FILE)
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_S)
+            if request.exists():
+                await self._copies.pauses.serve(self._copy, request)
 
     async def shutdown(self, grace_s: float) -> None:
         self._is_stopping = True

@@ -34,9 +34,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "swarmctl volume backup": (
         "swarmctl volume backup data --to n4:/srv/backup --schedule '0 3 * * *'",
         "swarmctl volume backup data --to sftp://bob@nas/backups --secret SSH_KEY=nas-key --stop",
-        "swarmctl volume backup data --before 'pg_basebackup -U postgres -c fast -D $PGDATA/pgsql_tmp.consistent' "
-        "--after 'rm -rf $PGDATA/pgsql_tmp.consistent'",
-        "swarmctl volume backup data --schedule '0 5 * * *' --before ''",
+        "swarmctl volume backup data --schedule '0 5 * * *'",
         "swarmctl volume backup data",
     ),
     "swarmctl volume test-restore": (

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from typing import Final
 
-from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import TaskSpec
-from swarmbus.kit.model.status.backup_messages import reports_live_sqlite
+from swarmbus.kit.model.status.backup_messages import reports_used_pause
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
-from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key, is_background_copy
+from swarmbus.kit.model.storage.local_volumes import is_background_copy
 
 SAVE: Final = ("swarmctl", "volume", "save")
 FILL: Final = ("swarmctl", "volume", "fill")
 STORE: Final = ("swarmctl", "volume", "store")
+COPY_SQLITE: Final = "swarmctl volume copy-sqlite"
+"""A hook that stored jobs have. It does nothing."""
 RESTORE_TEST_JOB_LABEL: Final = "swarmbus.restore-test"
 """The label that marks a restore test's service and network. Its value is the ID of the test's restore job.
 
@@ -64,6 +64,10 @@ files in an archive are backups, so they don't make a snapshot inconsistent.
 """
 KEEP_CURRENT: Final = "SWARMBUS_BACKUP_KEEP_CURRENT"
 """The environment variable with the Unix time of a request that the next backup closes all other branches."""
+REQUEST: Final = "SWARMBUS_BACKUP_REQUEST"
+"""The environment variable that identifies a user's last command. The first run with a new value copies current data."""
+PAUSE_SUFFIX: Final = "-pause"
+"""Ends a value of ``REQUEST`` that lets its run pause the volume's tasks, even if they paused within the last hour."""
 RESTORED_PATHS: Final = "SWARMBUS_RESTORE_PATHS"
 """The environment variable that limits a restore to glob patterns, one on each line, relative to the volume's root.
 
@@ -75,14 +79,16 @@ SERIES_TAG_PREFIX: Final = "swarmbus-database-volume="
 DATABASE_REPOSITORY_SUFFIX: Final = ".database"
 """Follows the name of a managed database in the name of its repository."""
 CONSISTENT: Final = "swarmbus-consistent"
-"""Tag of a snapshot in which every database was at rest or has a consistent copy."""
+"""Tag of a snapshot that is one instant, apart from the databases that a hook has copied."""
 INCONSISTENT: Final = "swarmbus-inconsistent"
-"""Tag of a snapshot with a running database that has no consistent copy.
+"""Tag of a snapshot that may mix different moments.
 
 A snapshot has neither tag if it is from an earlier release, or if the repository was locked.
 """
 STARTED_TAG_PREFIX: Final = "swarmbus-started-"
 """Tag prefix of a snapshot. The Unix time follows at which the backup, including its ``before`` hook, started."""
+INSTANT_TAG_PREFIX: Final = "swarmbus-instant-"
+"""Tag prefix of a snapshot of a staged copy. The Unix time of its data follows, which precedes restic's own time."""
 RESTIC_RUNTIME: Final = "restic"
 """The name of the runtime with ``bin/restic``. A task without that runtime uses the restic of its node."""
 INSPECT_REPOSITORY: Final = ("swarmctl", "volume", "inspect-repository")
@@ -107,29 +113,20 @@ def select_job(flag: str, *, is_cluster: bool) -> tuple[str, ...]:
     return (flag, CLUSTER_DESTINATION) if is_cluster else ()
 
 
-def format_sqlite_hook(volume_name: str) -> str:
-    """Return the ``before`` hook with which a native task copies its SQLite databases."""
-    return f"swarmctl volume copy-sqlite {volume_name}"
-
-
-def format_consistency_remedy(
-    volume: str, job: TaskSpec, warning: str = "", services: Iterable[Service] = ()
-) -> Remedy:
-    """Return the remedy for live database files."""
+def format_consistency_remedy(volume: str, job: TaskSpec, warning: str) -> Remedy:
+    """Return the command that replaces a snapshot that may mix different moments."""
     copy, is_cluster = job.copies, is_background_copy(job)
     to = select_job("--to", is_cluster=is_cluster)
     assert copy is not None, "a backup job copies a volume"
-    key = get_volume_key(copy)
-    drivers = {x.spec.task.driver for x in services if not x.spec.task.copies and can_mount_volume(x.spec.task, key)}
-    # A container has no swarmctl, and a user's job can run on a node whose release lacks the hook.
-    if is_cluster and drivers == {"process"} and not copy.before and reports_live_sqlite(warning):
-        command = swarmctl("volume backup", volume, *to, "--before", format_sqlite_hook(copy.name))
-        return suggest("to copy the database without downtime before each backup, run ", command)
+    if reports_used_pause(warning):
+        return suggest(
+            "to pause them again for up to two seconds, run ", swarmctl("volume backup", volume, *to, "--pause")
+        )
+    without_hooks = ("--before", "", "--after", "") if copy.before or copy.after else ()
     return suggest(
-        "run ",
-        swarmctl("volume backup", volume, *to, "--stop", "--before", "", "--after", ""),
+        "to stop the volume's tasks during each backup, run ",
+        swarmctl("volume backup", volume, *to, "--stop", *without_hooks),
         ", which then runs nightly" if is_cluster else ", and set the same in x-backup if a stack file has the job",
-        ". To avoid the downtime, use a hook from docs/guides/backup-restore.md instead",
     )
 
 

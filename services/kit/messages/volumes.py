@@ -20,7 +20,7 @@ from swarmbus.kit.model.value import Value
 BACKUP_WARNING: Final = "warning"
 """The backup state after a backup that succeeded, but whose integrity check or cleanup didn't finish."""
 BACKUP_INCONSISTENT: Final = "inconsistent"
-"""The backup state of a job that copies the files of a running database without a consistent copy."""
+"""The backup state of a job whose last snapshot may mix different moments."""
 BACKUP_UNVERIFIED: Final = "restore test failed"
 BACKUP_FAILED: Final = "failed"
 """The backup state after a backup that failed or found the repository damaged."""

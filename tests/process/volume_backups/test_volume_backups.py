@@ -18,6 +18,7 @@ import pytest
 
 from tests.support.nodes.remedies import run_on_terminal
 from tests.support.nodes.swarm import Swarm, SwarmNode, run_swarmctl
+from tests.support.oracles.invariant_writers import build_writer_command, check_copy, wait_for_writer
 from tests.support.third_party.restic_repository import use_cheap_keys
 from tests.support.waiting import wait_until
 
@@ -84,6 +85,26 @@ def test_backup_to_another_node_runs_before_and_after_hooks(swarm: tuple[SwarmNo
     assert "volume key" not in back_up(manager)
     assert len(manager.swarmctl("volume", "backups", "-q", "data").split()) == 2
     assert log_of(worker) == ["begins"], "the task must keep running"
+
+
+def test_backup_pauses_writer_once_and_prints_command_for_another_pause(
+    swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path
+) -> None:
+    manager, worker = swarm
+    options = ("--mount", "type=volume,source=pages,target=/data", "--constraint", "node.hostname==n2")
+    writer = build_writer_command("pages", "/data", interval_s=0.0)
+    manager.swarmctl(
+        "service", "create", "--name", "pages", "--driver", "process", "--isolation", "sandbox", *options, "--", *writer
+    )
+    wait_for_writer(worker.state_dir / "worker/volumes/pages")
+    manager.swarmctl("volume", "backup", "pages", "--to", f"n1:{tmp_path}/backups")
+    [remedy] = re.findall(r"`swarmctl (.+)`", manager.swarmctl("volume", "backup", "pages", code=1))
+    assert "(inconsistent)" in manager.swarmctl("volume", "ls")
+    manager.swarmctl(*shlex.split(remedy))
+    assert len(manager.swarmctl("service", "ps", "-q", "pages").split()) == 1
+    manager.swarmctl("service", "rm", "pages")
+    manager.swarmctl("volume", "restore", "pages", "--as", "pages-2", "--node", "n1")
+    check_copy("pages", manager.state_dir / "worker/volumes/pages-2")
 
 
 def test_backup_follows_volume_symlink_to_another_disk(swarm: tuple[SwarmNode, SwarmNode], tmp_path: Path) -> None:

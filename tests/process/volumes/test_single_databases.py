@@ -1,13 +1,11 @@
 """Tests the example stack files for a single PostgreSQL and a single Redis, in containers and as native processes.
 
-Each database must respond, and keep its data across an update, and be restorable from the backups of the manual.
+Each database must respond, and keep its data across an update, and be restorable from a backup under load.
 """
 
 from __future__ import annotations
 
-import re
 import secrets
-import shlex
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,8 +18,6 @@ from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requiremen
 from tests.support.hosts.debian_packages import ensure_installed
 from tests.support.hosts.engine_hosts import EngineHosts
 from tests.support.hosts.netns import unavailable_reason
-from tests.support.nodes.recovery_guide import list_blocks
-from tests.support.nodes.remedies import list_suggested_commands
 from tests.support.nodes.swarm import SWARMCTL, SwarmNode, clean_environment, run_swarmctl
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.nodes.wired_swarm import WiredSwarm
@@ -35,7 +31,6 @@ pytestmark = [pytest.mark.netns, pytest.mark.timeout(600)]
 EXAMPLES = ROOT / "examples"
 CREATE = "create table orders (id int); insert into orders values (7)"
 READ = "select id from orders"
-GUIDE = ROOT / "docs" / "guides" / "databases.md"
 POSTGRES_LOAD = "pgbench -n -R 50 -T 600 & while psql -qc checkpoint; do sleep 0.2; done"
 POSTGRES_CHECK = """psql -Atc "set enable_indexscan = off; select count(*) = 100000 and count(distinct aid) = 100000
     and sum(abalance) = (select sum(bbalance) from pgbench_branches)
@@ -90,45 +85,30 @@ def under_load(node: SwarmNode, service: str, load: str, check: str) -> Iterator
             process.kill()
 
 
-def follow_backup_recipe(node: SwarmNode, section: str, destination: str, check: str) -> None:
-    """Run the backup command of a section of the guide, and check the data in a restore test."""
-    [command] = ("\n".join(block).replace("\\\n", "") for block in list_blocks(section, GUIDE))
-    _, *arguments = shlex.split(command.replace("n2:/srv/backup", destination))
-    assert "warning" not in run(node, *arguments)
-    assert "the check passed" in run(node, "volume", "test-restore", arguments[2], "--check", check)
+def check_backups(node: SwarmNode, tmp_path: Path) -> None:
+    """Back up both databases while they write, without a hook and with the one that stored jobs have."""
+    destination = ("--to", f"{node.name}:{tmp_path}/backups")
 
+    def back_up(volume: str, check: str, *hooks: str) -> None:
+        assert "warning" not in run(node, "volume", "backup", volume, *destination, *hooks)
+        assert "the check passed" in run(node, "volume", "test-restore", volume, "--check", check)
 
-def check_backups(node: SwarmNode, tmp_path: Path, data: str) -> None:
-    """Back up both databases while they write, and PostgreSQL also with the dump that earlier manuals recommended."""
-    destination, volume = f"{node.name}:{tmp_path}/backups", "shop_postgres-data"
     with under_load(node, "shop_redis", REDIS_LOAD, REDIS_CHECK):
-        follow_backup_recipe(node, "Run Redis", destination, REDIS_CHECK)
+        back_up("shop_redis-data", REDIS_CHECK)
+        back_up("shop_redis-data", REDIS_CHECK, "--before", f"{REDIS_CLI} --rdb /data/appendonlydir.consistent")
     run(node, "service", "scale", "-d", "shop_redis=0")
     run(node, "exec", "shop_db", "pgbench", "-i")
     with under_load(node, "shop_db", POSTGRES_LOAD, POSTGRES_CHECK):
-        follow_backup_recipe(node, "Back up PostgreSQL", destination, POSTGRES_CHECK)
-        output = run(node, "volume", "backup", volume, "--before", f"pg_dump -f {data}/dump", "--after", "")
-    assert "warning: the snapshot is not consistent: it has the files of a running PostgreSQL database" in output
-    assert "the snapshot is not consistent" in run(node, "volume", "backups", volume)
-    assert "the snapshot is not consistent" in run(node, "volume", "test-restore", volume, code=1)
-    [remedy] = (each for each in list_suggested_commands(node.swarmctl("why", "--json")) if "--stop" in each)
-
-    run(node, "service", "scale", "shop_db=0")
-    remove = ("-s", node.control_socket, "volume", "rm", "--force", "--node", node.name, volume)
-    wait_until(lambda: run_swarmctl(*remove).returncode == 0, "the volume is removed")
-    steps = re.findall(r"^ +swarmctl (.+)", run(node, "volume", "restore", "-f", volume, code=1), re.MULTILINE)
-    run(node, "service", "scale", "-d", "shop_db=1")
-    for step in steps:
-        run(node, *shlex.split(step))
-    run(node, "exec", "shop_db", "sh", "-c", POSTGRES_CHECK)
-
-    # The dump was loaded into a new volume, which doesn't descend from the snapshots.
-    output = run(node, *remedy)
-    assert (output.count("warning"), output.count("warning: the repository has another branch")) == (1, 1), output
-    [keep_current] = re.findall(r"`swarmctl ([^`]+--keep-current[^`]*)`", output)
-    assert "warning" not in run(node, *shlex.split(keep_current))
-    assert "the check passed" in run(node, "volume", "test-restore", volume, "--check", POSTGRES_CHECK)
-    assert "consistent" not in run(node, "why", code=None)
+        back_up("shop_postgres-data", POSTGRES_CHECK)
+        copy = "$PGDATA/pgsql_tmp.consistent"
+        back_up(
+            "shop_postgres-data",
+            POSTGRES_CHECK,
+            "--before",
+            f"pg_basebackup -c fast -D {copy}",
+            "--after",
+            f"rm -rf {copy}",
+        )
 
 
 def check(node: SwarmNode, redis: Callable[..., str], psql: Callable[[str], str]) -> None:
@@ -161,7 +141,7 @@ def test_databases_in_containers_keep_data(tmp_path: Path) -> None:
             lambda *args: node.swarmctl("exec", "shop_redis", "sh", "-c", redis_script, "sh", *args),
             lambda text: node.swarmctl("exec", "shop_db", "psql", "-Atc", text),
         )
-        check_backups(node, tmp_path, "/var/lib/postgresql/data")
+        check_backups(node, tmp_path)
 
 
 def test_databases_as_native_processes_keep_data(tmp_path: Path) -> None:
@@ -185,4 +165,4 @@ def test_databases_as_native_processes_keep_data(tmp_path: Path) -> None:
             lambda *args: hosts.run_on(0, "redis-cli", "--no-auth-warning", "-a", passwords["redis"], *args),
             psql,
         )
-        check_backups(node, tmp_path, "/data")
+        check_backups(node, tmp_path)

@@ -17,7 +17,6 @@ from swarmbus.agent.shell.volume_copy_tasks import VolumeCopyContext, VolumeCopy
 from swarmbus.agent.shell.volume_gate import VolumeGate
 from swarmbus.kit.model.specs import ContainerSpec, VolumeCopy
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.storage.volume_copies import UNUSED_FILE
 from tests.shell.volumes.test_agent_missing_volumes import DATA, track
 from tests.sim.loop import run_virtual
 from tests.support.components.process_tasks import bundle_of
@@ -80,7 +79,7 @@ def test_background_copy_skips_hooks_when_no_task_uses_volume(tmp_path: Path) ->
     controller, inner = build_background_copy(tmp_path)
     asyncio.run(controller.start())
     inner.start.assert_awaited_once()
-    assert [each.name for each in tmp_path.iterdir()] == [UNUSED_FILE]
+    assert not list(tmp_path.iterdir())
 
 
 def test_stopped_background_copy_does_not_wait_for_task_to_run_after_hook(tmp_path: Path) -> None:
@@ -153,7 +152,7 @@ def test_copy_fails_unless_volume_and_hooks_give_it_complete_data(tmp_path: Path
             if fault == "emptied":
                 volume.rename(tmp_path / "disk")
                 volume.mkdir()
-            context = VolumeCopyContext(tmp_path, tracker, find_user, Mock(), writers)
+            context = VolumeCopyContext(tmp_path, tracker, find_user, Mock(), writers, Mock())
             controller = VolumeCopyController(
                 inner, bundle_of("t1", ContainerSpec()), copy, context, is_background=False
             )

@@ -19,7 +19,7 @@ import pytest
 
 from swarmbus.features.volume_backups.core.branches import Lineage
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION
-from swarmbus.features.volume_backups.programs import restic, uploading
+from swarmbus.features.volume_backups.programs import change_detection, restic, uploading
 from swarmbus.features.volume_backups.programs.restic_rest_server import RepositoryServer
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, FILL, KEY, RETENTION_TAG
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
@@ -105,6 +105,7 @@ class Job:
 @pytest.fixture
 def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Job]:
     monkeypatch.setenv(RESULT, str(tmp_path / "saved"))
+    monkeypatch.setattr(change_detection, "sync_file_system", lambda _: None)  # It would flush the other tests' files.
     with Store(tmp_path / "backups") as store:
         thread = threading.Thread(target=store.serve_forever, args=(0.01,))
         thread.start()

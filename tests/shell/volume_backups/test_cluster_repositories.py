@@ -30,8 +30,8 @@ from swarmbus.features.volume_backups.programs.change_detection import fingerpri
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
+    CONSISTENT,
     EXTRA_TAGS,
-    INCONSISTENT,
     IS_ARCHIVE,
     RECOVERY_KEY,
     SKIP_UNCHANGED,
@@ -57,7 +57,6 @@ DAY_S = 86400
 def job(user_job: Job, monkeypatch: pytest.MonkeyPatch) -> Job:
     monkeypatch.setenv("PATH", f"{find_restic('newest').parent}:{os.environ['PATH']}")
     monkeypatch.setenv(SKIP_UNCHANGED, "1")
-    monkeypatch.setattr(uploading, "settle_timestamps", Mock())  # It would flush the files of all other tests.
     (user_job.base_dir / "secrets" / RECOVERY_KEY).write_text("key\n")
     # Existing kits depend on this derivation.
     user_job.stored = user_job.stored.with_name(hmac.digest(b"key", b"repository:data", "sha256").hex()[:32])
@@ -115,10 +114,8 @@ def test_requested_upload_replaces_deleted_repository(job: Job, monkeypatch: pyt
 
 
 def test_unchanged_volume_hides_no_failure_or_warning(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(uploading, "_check_databases", lambda *_: ["inconsistent"])
     save(job)
     assert not save(job)
-    assert job.message() == "inconsistent"
     away = job.stored.rename(job.base_dir / "away")
     for tags in ("other", ""):
         monkeypatch.setenv(EXTRA_TAGS, tags)
@@ -131,7 +128,7 @@ def test_unchanged_volume_hides_no_failure_or_warning(job: Job, monkeypatch: pyt
         save(job)
     assert "denied" in job.message()
     assert save(job)
-    assert job.message() == "inconsistent"
+    assert not job.message()
 
 
 def test_upload_plan_replaces_fingerprint_and_time(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,7 +180,6 @@ def test_reads_write_nothing_and_ignore_exclusive_lock(job: Job, monkeypatch: py
 def test_lock_of_unreachable_job_blocks_upload_only_during_prune(
     job: Job, command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(uploading, "_check_databases", lambda *_: ["inconsistent"])
     is_locked, may_finish, other = threading.Event(), threading.Event(), job.repository("n2")
     run = other.run
 
@@ -213,7 +209,7 @@ def test_lock_of_unreachable_job_blocks_upload_only_during_prune(
                     save(job)
             else:
                 save(job)
-                assert INCONSISTENT in job.repository().list_complete_snapshots()[-1].tags
+                assert CONSISTENT in job.repository().list_complete_snapshots()[-1].tags
         finally:
             may_finish.set()
     assert not other.list_all_snapshots().prune_markers

@@ -1,11 +1,9 @@
-"""Tests what a backup reports about the files of databases, and what a restore does with them, using real restic."""
+"""Tests the copies and dumps that hooks write, and what a restore does with them, using real restic."""
 
 from __future__ import annotations
 
 import os
-import re
 import shutil
-import signal
 import sqlite3
 import subprocess
 import time
@@ -20,13 +18,11 @@ from swarmbus.features.volume_backups.programs.restoring import restore_snapshot
 from swarmbus.features.volume_backups.records import PREFERS_DUMP
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.status.backup_messages import parse_dump_path, reports_inconsistency
-from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, MESSAGE_FILE, UNUSED_FILE
+from swarmbus.kit.model.status.backup_messages import reports_inconsistency
+from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, MESSAGE_FILE
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_job import Job
-from tests.support.paths import ROOT
 from tests.support.third_party.restic_versions import SYSTEM_VERSION_IN_CI, restic_version  # noqa: F401
-from tests.support.waiting import wait_until
 from tests.unit.cli.test_database_files import BASE_BACKUP, DUMP, POSTGRESQL, SQLITE, write_files
 
 pytestmark = [
@@ -34,19 +30,16 @@ pytestmark = [
     pytest.mark.parametrize("restic_version", SYSTEM_VERSION_IN_CI, indirect=True),
 ]
 job = test_backup_job.job
-TRANSFER = """begin immediate;
-update accounts set balance = balance - 1 where id = 1; update accounts set balance = balance + 1 where id = 2000;
-commit; pragma wal_checkpoint(restart);"""
 
 
-def back_up(job: Job, hook: str = "", *, is_quiesced: bool = False) -> str:
+def back_up(job: Job, hook: str = "") -> str:
     """Run a hook and a backup as the agent does, and return the backup's warning."""
     (job.base_dir / MESSAGE_FILE).unlink(missing_ok=True)
     (job.base_dir / HOOK_STARTED_FILE).unlink(missing_ok=True)
     if hook:
-        (job.base_dir / HOOK_STARTED_FILE).touch()
+        (job.base_dir / HOOK_STARTED_FILE).write_text(hook)
         subprocess.run(["sh", "-c", hook], cwd=job.volume, check=True)
-    uploading.back_up_volume(job.repository(), job.volume, (), time.time(), is_quiesced=is_quiesced)
+    uploading.back_up_volume(job.repository(), job.volume, (), time.time(), is_quiesced=False)
     return job.message()
 
 
@@ -60,51 +53,28 @@ def restore(job: Job, *, has_dump: bool = False) -> Path:
 
 
 @pytest.mark.skipif(shutil.which("sqlite3") is None, reason="sqlite3 is not installed")
-@pytest.mark.parametrize("mode", ["wal", "delete"])
-def test_sqlite_recipe_restores_consistent_database_under_load(job: Job, mode: str) -> None:
-    [recipe] = re.findall(r"\| SQLite, container \| `(.+)` \|", (ROOT / "docs/guides/backup-restore.md").read_text())
-    path = job.volume / "app.db"
-    with closing(sqlite3.connect(path)) as database, database:
-        database.execute(f"pragma journal_mode = {mode}")
-        database.execute("create table accounts (id integer primary key, balance, filler)")
-        database.executemany("insert into accounts values (?, 0, zeroblob(1000))", [(each,) for each in range(1, 2001)])
-    created_at = path.stat().st_mtime
-    load = 'while :; do echo "$1"; sleep 0.05; done | sqlite3 -cmd ".timeout 60000" app.db'
-    command = ["sh", "-c", load, "sh", TRANSFER]
-    with subprocess.Popen(command, cwd=job.volume, stdout=subprocess.DEVNULL, start_new_session=True) as writer:
-        try:
-            wait_until(lambda: path.stat().st_mtime > created_at, "the writer has committed")
-            assert "a running SQLite database ('app.db')" in back_up(job)
-            restore(job)
-            assert reports_inconsistency(job.message())
-            assert not back_up(job, recipe.replace("/data", str(job.volume)))
-        finally:
-            os.killpg(writer.pid, signal.SIGKILL)
+def test_database_that_hook_has_copied_is_not_staged_and_restores_from_that_copy(job: Job) -> None:
+    hook = 'sqlite3 bank.db ".timeout 60000" "begin; pragma schema_version" ".backup bank.db.consistent"'
+    with closing(sqlite3.connect(job.volume / "bank.db", check_same_thread=False, autocommit=True)) as database:
+        database.executescript("pragma journal_mode = wal; create table orders (id)")
+        job.store.on_request = lambda line: (
+            "POST /data/index/" in line and database.execute("insert into orders values (1)")
+        )
+        assert not back_up(job, hook)
+    assert not list(job.base_dir.glob("staging"))
     restored = restore(job)
-    assert (sorted(os.listdir(restored)), job.message()) == (["app.db", "table"], "")
-    with closing(sqlite3.connect(restored / "app.db")) as database:
-        assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
-        assert database.execute("pragma journal_mode").fetchall() == [(mode,)]
-        assert database.execute("select sum(balance), max(balance) > 0 from accounts").fetchall() == [(0, 1)]
+    assert (sorted(os.listdir(restored)), job.message()) == (["bank.db", "table"], "")
+    with closing(sqlite3.connect(restored / "bank.db")) as database:
+        assert database.execute("select * from orders").fetchall() == []
 
 
 def test_restore_ignores_consistent_copy_that_earlier_backup_left(job: Job) -> None:
     write_files(job.volume, POSTGRESQL | BASE_BACKUP)
     os.utime(job.volume / "pgsql_tmp.consistent/backup_label", (time.time() - 60,) * 2)
-    assert reports_inconsistency(back_up(job, "true"))
-    assert (restore(job) / "base/1/table").read_text() == "live"
-    assert reports_inconsistency(job.message())
+    assert not back_up(job, "true")
+    assert ((restore(job) / "base/1/table").read_text(), job.message()) == ("live", "")
     assert not back_up(job, "touch pgsql_tmp.consistent/backup_label")
     assert ((restore(job) / "base/1/table").read_text(), job.message()) == ("copied", "")
-
-
-@pytest.mark.parametrize("is_quiesced", [True, False])
-def test_files_of_killed_database_cause_no_warning(job: Job, is_quiesced: bool) -> None:
-    write_files(job.volume, POSTGRESQL | BASE_BACKUP)
-    if not is_quiesced:
-        (job.base_dir / UNUSED_FILE).touch()
-    assert not back_up(job, is_quiesced=is_quiesced)
-    assert ((restore(job) / "base/1/table").read_text(), job.message()) == ("live", "")
 
 
 @pytest.mark.parametrize(("age_s", "restored"), [(30, "copied"), (3600, "live")])
@@ -135,9 +105,9 @@ def test_snapshot_of_earlier_release_with_dump_is_restored_only_on_request(
     monkeypatch.setenv(PREFERS_DUMP, "yes")
     with pytest.raises(FailedPrecondition, match="not consistent"):
         restore(job)
-    assert (parse_dump_path(job.message()), os.listdir(job.volume.parent)) == ("dump", ["data"])
+    assert ("a dump in the file 'dump'" in job.message(), os.listdir(job.volume.parent)) == (True, ["data"])
     monkeypatch.setenv(PREFERS_DUMP, "")
-    assert ((restore(job) / "dump").read_text(), parse_dump_path(job.message())) == (DUMP, "dump")
+    assert ((restore(job) / "dump").read_text(), reports_inconsistency(job.message())) == (DUMP, True)
     monkeypatch.setenv(TESTED_VOLUME, "data")
     with pytest.raises(FailedPrecondition, match="not consistent"):
         restore(job)

@@ -14,7 +14,6 @@ import pytest
 from swarmbus.features.volume_backups.programs.database_files import (
     find_databases,
     find_dump,
-    list_dump_tools,
     replace_live_files,
 )
 
@@ -118,24 +117,24 @@ def test_base_backup_keeps_what_hook_wrote_after_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "data", "tools"),
+    ("name", "data", "is_dump"),
     [
-        ("a.tar", b"toc.dat\0\0", ["pg_restore"]),
-        ("b", b"-- MySQL dump 10.13", ["mysql"]),
-        ("c", b"/*M!999999\\- enable the sandbox mode */", ["mariadb"]),
-        ("d", b"\x6d\xe2\x99\x81", ["mongorestore"]),
-        ("e.bson", b"\5\0\0\0\0", ["mongorestore"]),
-        ("f", lzma.compress(DUMP.encode() + str(list(range(9999))).encode()), ["xz", "psql"]),
-        ("g.sql.zst", b"\x28\xb5\x2f\xfd", ["zstd"]),
-        ("dump.bz2", bz2.compress(DUMP.encode()), ["bzip2"]),
-        ("log.zst", b"\x28\xb5\x2f\xfd", []),
-        ("log.xz", lzma.compress(b"text"), []),
+        ("a.tar", b"toc.dat\0\0", True),
+        ("b", b"-- MySQL dump 10.13", True),
+        ("c", b"/*M!999999\\- enable the sandbox mode */", True),
+        ("d", b"\x6d\xe2\x99\x81", True),
+        ("e.bson", b"\5\0\0\0\0", True),
+        ("f", lzma.compress(DUMP.encode() + str(list(range(9999))).encode()), True),
+        ("g.sql.zst", b"\x28\xb5\x2f\xfd", True),
+        ("dump.bz2", bz2.compress(DUMP.encode()), True),
+        ("log.zst", b"\x28\xb5\x2f\xfd", False),
+        ("log.xz", lzma.compress(b"text"), False),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_dump_is_recognized_in_common_formats(tmp_path: Path, name: str, data: bytes, tools: list[str]) -> None:
+def test_dump_is_recognized_in_common_formats(tmp_path: Path, name: str, data: bytes, is_dump: bool) -> None:
     (tmp_path / name).write_bytes(data)
-    assert (list_dump_tools(tmp_path / name), find_dump(tmp_path, 0)) == (tools, tmp_path / name if tools else None)
+    assert find_dump(tmp_path, 0) == (tmp_path / name if is_dump else None)
 
 
 def test_only_recent_dump_is_found(tmp_path: Path) -> None:

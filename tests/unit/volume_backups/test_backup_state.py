@@ -130,35 +130,11 @@ def test_inconsistent_backup_is_reported_until_consistent_one_succeeds(cluster: 
     cluster.finish(TaskState.COMPLETE, error=format_inconsistency("a running SQLite database"))
     [issue] = cluster.issues()
     assert "the snapshot is not consistent" in issue.text
-    assert "`swarmctl volume backup data --stop --before '' --after ''`" in issue.remedy
+    assert "`swarmctl volume backup data --stop`" in issue.remedy
     assert (cluster.columns()[0].endswith("(inconsistent)"), cluster.columns()[1]) == (True, "-")
     cluster.run_again()
     cluster.finish(TaskState.COMPLETE)
     assert cluster.issues() == []
-
-
-@pytest.mark.parametrize(
-    ("command", "hook", "is_reported"),
-    [
-        ("postgres -D /data/main", "pg_dump -f /data/dump", True),
-        ("postgres -D /elsewhere", "pg_dump -f /data/dump", False),
-        ("gunicorn", "pg_dump -h db -f /data/dump", False),
-        ("postgres -D /data", "pg_dump -f /data/dump; pg_basebackup -D /data/pgsql_tmp.consistent", False),
-    ],
-)
-def test_dump_recipe_is_reported_before_node_checks_files(
-    cluster: Cluster, command: str, hook: str, is_reported: bool
-) -> None:
-    cluster.swarm.responsive_nodes.add(cluster.pinned_node_id)
-    spec = cluster.swarm.service("db").spec
-    container = replace(spec.task.container, command=tuple(command.split()))
-    cluster.swarm.update_service("db", replace(spec, task=replace(spec.task, container=container)))
-    cluster.swarm.advance_time(30)
-    spec = cluster.swarm.service("job").spec
-    cluster.swarm.update_service(
-        "job", replace(spec, task=replace(spec.task, copies=VolumeCopy(name="data", before=hook)))
-    )
-    assert any("a restore doesn't load the dump" in each.text for each in cluster.issues()) == is_reported
 
 
 def test_node_with_backups_is_removed_only_with_force(cluster: Cluster) -> None:

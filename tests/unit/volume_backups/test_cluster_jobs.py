@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.subcommands.events import is_routine_run
+from swarmbus.cli.swarmctl import main
 from swarmbus.features.volume_backups.core.branches import Lineage, Snapshot
 from swarmbus.features.volume_backups.core.cluster_coverage import list_coverage
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination, list_plain_volumes, list_wanted_jobs
@@ -22,7 +23,6 @@ from swarmbus.features.volume_backups.records import (
     KEEP_CURRENT,
     RECOVERY_KEY,
     UNREACHABLE_EXIT_CODE,
-    format_consistency_remedy,
 )
 from swarmbus.features.volume_backups.spec.options import BackupOptions, build_backup_schedule
 from swarmbus.features.volume_backups.workflows.cluster_copies import names_cluster_destination, override_settings
@@ -33,7 +33,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.objects import Config, SavedVolume, Secret, Service
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ReplicatedJob, SecretSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, TaskState
-from swarmbus.kit.model.status.backup_messages import format_inconsistency
+from swarmbus.kit.model.status.backup_messages import ALREADY_PAUSED, EARLIER_INSTANT, format_inconsistency
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.kit.state.transaction import build_update_op, create
@@ -188,23 +188,24 @@ def test_coverage_counts_unchanged_run_but_no_failed_or_missed_one(swarm):
     failed = run_job(swarm, TaskState.FAILED, exit_code=UNREACHABLE_EXIT_CODE)
     assert (failed.as_of, failed.is_unreachable, failed.is_warning) == (current.as_of, True, False)
     assert not issues(swarm)
-    live = run_job(swarm, saved=saved, error=format_inconsistency("a running SQLite database"))
-    assert live.is_warning
-    assert "volume backup data --to cluster --stop" in live.remedy.text
+    for cause, flag in (("a pause is too short", "--stop"), (ALREADY_PAUSED, "--pause")):
+        torn = run_job(swarm, saved=saved, error=format_inconsistency(cause))
+        assert (bool(torn.problem), torn.is_warning) == (True, False)
+        assert f"`swarmctl volume backup data --to cluster {flag}`" in torn.remedy.text
 
 
-@pytest.mark.parametrize(
-    ("driver", "engine", "has_hook"),
-    [("process", "SQLite", True), ("oci", "SQLite", False), ("process", "Redis", False)],
-)
-def test_sqlite_hook_is_suggested_once_for_native_task_and_keeps_schedule(swarm, driver, engine, has_hook):
-    job, user, hook = swarm.service(JOB).spec, swarm.service("db"), "swarmctl volume copy-sqlite data"
-    users = [replace(user, spec=replace(user.spec, task=replace(user.spec.task, driver=driver)))]
-    warning = format_inconsistency(f"a running {engine} database")
-    assert (f"--before '{hook}'" in format_consistency_remedy("data", job.task, warning, users).text) is has_hook
-    changed = override_settings(job, BackupOptions(before=hook))
-    assert changed.mode == job.mode
-    assert "--stop" in format_consistency_remedy("data", changed.task, warning, users).text
+def test_run_that_waits_for_next_pause_keeps_time_of_its_snapshot(swarm):
+    saved, enabled_at = (SavedVolume(id="a", at=swarm.now - 3000),), swarm.now - 1
+    run_job(swarm, saved=saved, error=EARLIER_INSTANT)
+    [item] = list_coverage(swarm.state, swarm.now, enabled_at)
+    assert (item.as_of, item.problem) == (saved[0].at, "")
+    assert "overdue" in list_coverage(swarm.state, swarm.now + 700)[0].problem
+
+
+def test_sqlite_hook_of_stored_job_keeps_working_and_keeps_schedule(swarm, tmp_path):
+    job, hook = swarm.service(JOB).spec, "swarmctl volume copy-sqlite data"
+    assert main(["-s", str(tmp_path / "none"), *hook.split()[1:]]) == 0
+    assert override_settings(job, BackupOptions(before=hook)).mode == job.mode
 
 
 def test_events_omit_only_routine_runs(swarm):

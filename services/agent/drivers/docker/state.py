@@ -237,6 +237,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
 
     code: int = msgspec.field(default=0, name="ExitCode")
     output: str = msgspec.field(default="", name="Output")
+    started_at: str = msgspec.field(default="", name="Start")
 
 
 class ContainerHealth(msgspec.Struct, frozen=True):

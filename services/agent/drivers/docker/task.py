@@ -82,6 +82,7 @@ if TYPE_CHECKING:
 
 ENGINE_RETRY_S = 30.0
 """An unresponsive engine is queried again after this long, or as soon as it reconnects."""
+UNHEALTHY_POLL_S = 1.0
 
 
 class DockerController:
@@ -105,6 +106,7 @@ class DockerController:
         self._find_logins = context.find_task_logins
         self._checks_registry = context.checks_task_registry
         self._free_space = context.free_space
+        self._was_paused_since = context.was_paused_since
         self._has_lost_image = False
         self._files = files
         self._name = bundle.name
@@ -291,12 +293,18 @@ class DockerController:
                 if container.ended:
                     end = await self._get_exit(container)
                     raise api.ExitedBeforeHealthy(end)
-                if container.unhealthy:
+                if self._is_unhealthy(container):
                     await self.shutdown(self._bundle.container.stop_grace_period_s)
                     raise api.Failed(container.unhealthy_reason)
                 if container.healthy:
                     return
-                await changed.wait()
+                await _wait_for_change(container, changed)
+
+    def _is_unhealthy(self, container: InspectedContainer) -> bool:
+        """Return the engine's verdict, unless its last probe may have failed because a backup paused the container."""
+        probes = container.state.health and container.state.health.results
+        is_excused = probes and self._was_paused_since(parse_engine_timestamp(probes[-1].started_at))
+        return container.unhealthy and not is_excused
 
     async def watch_health(self) -> bool:
         """Switch to the health check that Docker Engine runs, and return whether that succeeded.
@@ -353,13 +361,13 @@ class DockerController:
                 # live restore, the container exits only on its own, and the engine reports the exit code later.
                 if (info := self._engine.info) is not None and not info.live_restore and _has_process(container):
                     watched = container
-                if container.unhealthy and self._uses_engine_check:
+                if self._is_unhealthy(container) and self._uses_engine_check:
                     await self.shutdown(self._bundle.container.stop_grace_period_s)
                     return api.Exit(
                         code=exit_status(await self._require_started_container()).code,
                         message=container.unhealthy_reason,
                     )
-                await changed.wait()
+                await _wait_for_change(container, changed)
 
     def _find_reason_to_rebind(self, container: InspectedContainer) -> ReasonCode | None:
         if self._is_addr_known and container.has_ports_on_other_address(self._addr, self._bundle.ports):
@@ -686,6 +694,11 @@ class DockerController:
             raise api.Rejected(f"cannot write the task's secrets and configs: {error}") from error
         top = self._files.get_task_directory(bundle.id)
         return {get_container_path(file.payload): top / file.name for file in files}
+
+
+async def _wait_for_change(container: InspectedContainer, changed: asyncio.Event) -> None:
+    """The engine sends no event if a probe of an unhealthy container fails again, so such a container is polled."""
+    await (wait_at_most(UNHEALTHY_POLL_S, changed) if container.unhealthy else changed.wait())
 
 
 def _is_published(address: str, port: str, needs: list[PortNeed]) -> bool:

@@ -100,6 +100,10 @@ class AppDirectoryKeeper:
             self.report(name)
         self._send_reports()
 
+    def get_lock(self, name: str) -> asyncio.Lock:
+        """Return the lock under which the agent changes a directory."""
+        return self._locks[name]
+
     def describe_for_bundle(self, entry: ManagedTask) -> tuple[str, int]:
         """Return ``TaskBundle.checkout`` and ``app_uid``. The processes share a user, which may already own a volume."""
         if not get_app_directory(entry.spec.task) or not (name := find_directory_name(entry.spec)):

@@ -81,7 +81,7 @@ def find_issues(view: StoreView, now: float) -> Iterator[Issue]:
     if settings is None or settings.mode is not Mode.ENABLED:
         return
     coverage = _list_all_coverage(view, settings, now)
-    failing = [each for each in coverage if each.is_inconsistent or (each.problem and not each.is_warning)]
+    failing = [each for each in coverage if each.problem and not each.is_warning]
     if unreachable := [each for each in failing if each.is_unreachable]:
         text = f"cluster backups cannot use their destination: {unreachable[0].problem}"
         yield _build_issue("destination", CLUSTER, text, _CHECK_DESTINATION)

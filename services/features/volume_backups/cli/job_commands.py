@@ -117,11 +117,8 @@ def _add_volume_argument(parser: CommandParser) -> None:
     parser.add_argument("volume", metavar="VOLUME", help="name of the volume")
 
 
-async def _copy_sqlite_databases(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.programs import sqlite_copies  # noqa: PLC0415 - loaded only for this subcommand
-
-    for line in sqlite_copies.copy_databases(sqlite_copies.find_mounted_volume(flags.volume, os.environ)):
-        context.output.print_line(line)
+async def _ignore_sqlite_hook(context: Context, _: argparse.Namespace) -> None:
+    context.output.print_line("backups copy SQLite databases themselves: remove this hook with --before ''")
 
 
 def _add_repository_arguments(parser: CommandParser) -> None:
@@ -156,7 +153,7 @@ COMMANDS = tuple(
         ("inspect-repository", "print backups or the failure to list them", _add_repository_arguments, _print_listing),
         ("probe", "verify that a destination accepts backups", _add_repository_arguments, _probe_destination),
         ("read-file", "print a file of a snapshot", _add_read_file_arguments, _print_snapshot_file),
-        ("copy-sqlite", "write consistent copies of SQLite databases", _add_volume_argument, _copy_sqlite_databases),
+        ("copy-sqlite", "do nothing, as the hook of a stored job", _add_volume_argument, _ignore_sqlite_hook),
         ("store", "store other nodes' backups", _add_backup_store_arguments, _serve_backup_store),
     )
 )

@@ -26,6 +26,7 @@ from swarmbus.features.volume_backups.records import (
 )
 from swarmbus.features.volume_backups.spec.destinations import HINT
 from swarmbus.features.volume_backups.spec.options import DEFAULT_RETENTION, BackupOptions, parse_cron_expression
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import JobStatus
@@ -70,6 +71,9 @@ def _add_backup_arguments(parser: CommandParser) -> None:
         help="command to run after each backup, even a failed one, in the task that uses the volume; "
         "'' removes the command",
     )
+    add_boolean_flag(
+        parser, "--pause", help="let this backup pause the volume's tasks, even if they paused within the last hour"
+    )
     add_boolean_flag(parser, "--stop", help="stop the tasks that write to the volume during each backup")
     add_boolean_flag(parser, "--no-stop", help="keep the volume's tasks running during backups")
     add_repeatable_flag(
@@ -112,21 +116,20 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
             reading.add_error(name, f"conflicts with {name.replace('no-', '')}", hint="use only one of them")
     reading.raise_if_errors()
     result = await backup.run_backup(
-        context, flags.volume, options, detach=flags.detach, keep_current=flags.keep_current
+        context, flags.volume, options, detach=flags.detach, keep_current=flags.keep_current, pause=flags.pause
     )
     saved, mode = result.snapshot, result.job.spec.mode
     if saved is None:
         context.output.print_line(result.job.name)
         return
+    if reports_inconsistency(result.warning):
+        remedy = format_consistency_remedy(flags.volume, result.job.spec.task, result.warning)
+        raise FailedPrecondition(f"{flags.volume} was uploaded as {saved.id}, but {result.warning}", hint=str(remedy))
     sizes = f"{format_size(saved.size_bytes)}, of which {format_size(saved.stored_bytes)} are new"
     context.output.print_line(f"{flags.volume}: backed up, {sizes} (snapshot {saved.id})")
     is_cluster = is_background_copy(result.job.spec.task)
     if result.warning:
         context.output.print_to_stderr(f"warning: {result.warning}")
-    if reports_inconsistency(result.warning):
-        services = await context.client.services.list()
-        remedy = format_consistency_remedy(flags.volume, result.job.spec.task, result.warning, services)
-        context.output.print_to_stderr(f"  hint: {remedy}")
     if other := parse_conflicting_snapshot(result.warning):
         context.output.print_to_stderr(f"  hint: {format_branch_remedy(flags.volume, other, is_cluster=is_cluster)}")
     if isinstance(mode, ReplicatedJob) and mode.schedule is None:

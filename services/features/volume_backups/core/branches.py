@@ -22,7 +22,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from swarmbus.features.volume_backups.records import SERIES_TAG_PREFIX, STARTED_TAG_PREFIX
+from swarmbus.features.volume_backups.records import INSTANT_TAG_PREFIX, SERIES_TAG_PREFIX, STARTED_TAG_PREFIX
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.value import Value
 
@@ -86,7 +86,9 @@ class Snapshot(Struct, frozen=True):
 
     @property
     def created_at(self) -> float:
-        return datetime.fromisoformat(self.time).timestamp()
+        """The time of the data."""
+        instant = find_tag_value(self.tags or (), INSTANT_TAG_PREFIX)
+        return float(instant) if instant else datetime.fromisoformat(self.time).timestamp()
 
     @property
     def finished_at(self) -> float:

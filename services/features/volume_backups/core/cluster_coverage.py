@@ -15,6 +15,7 @@ from swarmbus.features.volume_backups.core.cluster_jobs import (
     list_plain_volumes,
 )
 from swarmbus.features.volume_backups.core.status import (
+    find_earlier_instant_run,
     find_missed_backup_time,
     find_worst_backup_problem,
     format_volume_reference,
@@ -45,7 +46,7 @@ def list_coverage(view: StoreView, now: float, since: float = 0.0) -> list[ItemC
     found = []
     for key, volume in volumes.items():
         item = get_job_coverage(view, jobs.get(key), VOLUME_KIND, format_volume_reference(view, key), now)
-        if item.as_of < since:
+        if item.as_of < since and not (key in jobs and find_earlier_instant_run(view, jobs[key]) > since):
             item = replace(item, as_of=0.0)
         if not (item.as_of or item.problem) and key in jobs and _is_waiting_to_stop(view, jobs[key]):
             problem = f"{item.name} has no copy yet: its backup stops its tasks, so it waits for its schedule"
@@ -72,7 +73,7 @@ def get_job_coverage(view: StoreView, job: Service | None, kind: str, name: str,
     assert isinstance(backup, Backup), "a cluster job is a backup job"
     item = ItemCoverage(kind=kind, name=name, as_of=get_backed_up_time(view, job))
     problem = find_worst_backup_problem(view, job, backup)
-    if problem is not None and problem.backup_state in {BACKUP_FAILED, BACKUP_UNREACHABLE}:
+    if problem is not None and problem.backup_state in {BACKUP_FAILED, BACKUP_INCONSISTENT, BACKUP_UNREACHABLE}:
         is_unreachable = problem.backup_state == BACKUP_UNREACHABLE
         return replace(item, problem=problem.what, remedy=get_remedy(problem), is_unreachable=is_unreachable)
     # The first upload of a large volume takes hours. A stalled upload fails.
@@ -81,5 +82,4 @@ def get_job_coverage(view: StoreView, job: Service | None, kind: str, name: str,
         last = f"the last one is from {format_timestamp(item.as_of)}" if item.as_of else "none exists yet"
         remedy = suggest("to see the reason, run ", swarmctl("why", job.name))
         return replace(item, problem=f"the backup of {name} is overdue: {last}", remedy=remedy)
-    item = replace(item, is_inconsistent=problem is not None and problem.backup_state == BACKUP_INCONSISTENT)
     return item if problem is None else replace(item, problem=problem.what, remedy=get_remedy(problem), is_warning=True)

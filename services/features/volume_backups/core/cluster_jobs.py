@@ -26,11 +26,12 @@ from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.features.volume_backups.core.stores import iter_backup_jobs
 from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
+    COPY_SQLITE,
     KEEP_CURRENT,
     OVERRIDES_LABEL,
+    REQUEST,
     SAVE,
     SKIP_UNCHANGED,
-    format_sqlite_hook,
 )
 from swarmbus.features.volume_backups.spec.options import NIGHTLY, build_backup_schedule
 from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job, is_same_repository
@@ -74,7 +75,7 @@ HOURLY: Final = "0 * * * *"
 HOOKS, SCHEDULE, KEEP = "hooks", "schedule", "keep"
 """The entries of ``OVERRIDES_LABEL``. ``HOOKS`` includes ``stop``."""
 _RETRY: Final = RestartPolicy(condition=RestartCondition.ON_FAILURE, delay_s=15.0, max_attempts=1)
-_REQUESTS: Final = frozenset({KEEP_CURRENT, SKIP_UNCHANGED})
+_REQUESTS: Final = frozenset({KEEP_CURRENT, REQUEST, SKIP_UNCHANGED})
 """The variables through which a command passes a request to a job's next run."""
 _VOLUME_NAME_MAX: Final = 38
 
@@ -101,9 +102,7 @@ class ItemCoverage(Value, frozen=True, kw_only=True):
     """A clause that names the item. It is empty while the first copy is on schedule."""
     remedy: Remedy = NO_REMEDY
     is_warning: bool = False
-    """Whether the copy is current despite the problem, as with the live files of a database."""
-    is_inconsistent: bool = False
-    """Whether that warning means that a restore can have corrupt data."""
+    """Whether the copy is current despite the problem."""
     is_unreachable: bool = False
     """Whether the destination is the cause, so that all items share the problem."""
     is_deferred: bool = False
@@ -296,7 +295,7 @@ def choose_default_cron(copy: VolumeCopy) -> str:
     """Return a schedule that suits the cost of a run: a stop is downtime, and a hook usually writes a full dump."""
     if copy.stop:
         return NIGHTLY
-    return HOURLY if copy.after or copy.before not in {"", format_sqlite_hook(copy.name)} else EVERY_FIVE_MINUTES
+    return HOURLY if copy.after or copy.before not in {"", f"{COPY_SQLITE} {copy.name}"} else EVERY_FIVE_MINUTES
 
 
 def _build_volume_job(destination: ClusterDestination, key: VolumeKey, own: Service | None) -> ServiceSpec:

@@ -15,7 +15,7 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_node
-from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore, iter_local_volume_mounts
+from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore
 from swarmbus.dispatcher.core.local_volumes.protection import Recovery, find_volume_owner
 from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
@@ -29,8 +29,6 @@ from swarmbus.features.volume_backups.core.stores import (
     iter_backup_stores,
 )
 from swarmbus.features.volume_backups.records import (
-    CONSISTENT_SUFFIX,
-    DUMP_COMMAND,
     IS_ARCHIVE,
     RESTORE_TEST_LABEL,
     UNREACHABLE_EXIT_CODE,
@@ -55,16 +53,14 @@ from swarmbus.kit.messages.volumes import (
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot, parse_restore_test_failure
-from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.backup_messages import reports_inconsistency
+from swarmbus.kit.model.status.backup_messages import EARLIER_INSTANT, reports_earlier_instant, reports_inconsistency
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
-from swarmbus.kit.model.storage.databases import DatabaseServer, find_directory_engine, recognize_database
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
 from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.system_tasks import find_system_volume, is_system_volume
-from swarmbus.kit.state.view import StoreView, get_task_spec
+from swarmbus.kit.state.view import StoreView
 
 LISTED_MAX = 10
 BACKUP_OVERDUE_S = 86400.0
@@ -192,20 +188,14 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
     if attempts and reports_inconsistency(attempts[0].status.error):
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
         since = attempts[0].status.applied_at
-        remedy = format_consistency_remedy(ref, job.spec.task, attempts[0].status.error, view.services.values())
+        remedy = format_consistency_remedy(ref, job.spec.task, attempts[0].status.error)
         return build_problem(BACKUP_INCONSISTENT, description, remedy, since)
-    if engine := _find_dumped_database(view, job, backup):
-        description = (
-            f"the backups of {name} are not consistent: they have the files of a running {engine} database, which can "
-            "be corrupt after a restore, and a restore doesn't load the dump"
-        )
-        return build_problem(BACKUP_INCONSISTENT, description, format_consistency_remedy(ref, job.spec.task))
     restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
     if failure := parse_restore_test_failure(restore_test):
         description = f"the last restore test of {name} failed, {failure}"
         retest = swarmctl("volume test-restore", ref, *select_job("--from", is_cluster=is_cluster))
         return build_problem(BACKUP_UNVERIFIED, description, retest)
-    if attempts and attempts[0].status.error:
+    if attempts and attempts[0].status.error not in {"", EARLIER_INSTANT}:
         description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
         return build_problem(BACKUP_WARNING, description, rerun, attempts[0].status.applied_at)
     return None
@@ -231,34 +221,6 @@ def _inspect_store(view: StoreView, backup: Backup, ref: str) -> tuple[Outage | 
     return outage, started_at
 
 
-def _find_dumped_database(view: StoreView, job: Service, backup: Backup) -> str:
-    """Return the engine of a server whose data a job copies live after a dump, or an empty string.
-
-    This function judges only specs, so that the job is reported before it has run on a release that checks the files.
-    """
-    hook = "" if job.spec.task.copies is None else job.spec.task.copies.before
-    pinned = view.find_pinned_volume(backup.volume)
-    node = None if pinned is None else view.nodes.get(pinned.node_id)
-    if node is None or CONSISTENT_SUFFIX in hook or not DUMP_COMMAND.search(hook):
-        return ""
-    for task in view.tasks_of_node(node.id).values():
-        template = get_task_spec(view, task)
-        if template is None or not (mounts := list(iter_local_volume_mounts(task, template, node))):
-            continue
-        targets = [each.mount.target.rstrip("/") for each in mounts if each.key == backup.volume]
-        server = recognize_database(template.task) if targets else None
-        if server is not None and any(_has_data_directory(template.task, server, each) for each in targets):
-            return server.engine
-    return ""
-
-
-def _has_data_directory(task: TaskSpec, server: DatabaseServer, target: str) -> bool:
-    """Return whether a mount has a server's data, as opposed to only its dumps."""
-    if server.directory:
-        return f"{server.directory}/".startswith(f"{target}/")
-    return bool(find_directory_engine(target)) or (len(task.container.mounts) == 1 and task.driver == "process")
-
-
 def latest_backup_time(job: Service) -> float:
     """Return the time of the newest backup, or 0 if there is none."""
     saved = (job.job_status or JobStatus()).saved
@@ -272,9 +234,19 @@ def get_backed_up_time(view: StoreView, job: Service) -> float:
     """
     attempts = _list_backup_attempts(view, job) if is_cluster_job(job.spec) else ()
     checks = (
-        each.meta.created_at for each in attempts if each.status.state is TaskState.COMPLETE and each.status.saved
+        each.meta.created_at
+        for each in attempts
+        if each.status.state is TaskState.COMPLETE
+        and each.status.saved
+        and not reports_earlier_instant(each.status.error)
     )
     return max(latest_backup_time(job), next(checks, 0.0))
+
+
+def find_earlier_instant_run(view: StoreView, job: Service) -> float:
+    """Return the start of a job's last run if that run had to wait for the next pause, and otherwise 0."""
+    attempts = _list_backup_attempts(view, job)
+    return attempts[0].meta.created_at if attempts and reports_earlier_instant(attempts[0].status.error) else 0.0
 
 
 def find_missed_backup_time(view: StoreView, job: Service, now: float) -> float:
@@ -283,7 +255,8 @@ def find_missed_backup_time(view: StoreView, job: Service, now: float) -> float:
     if schedule is None or schedule.suspended:
         return 0.0
     cron, zone = parse_cron(schedule.cron), parse_zone(schedule.time_zone)
-    due = cron.next_due_time(get_backed_up_time(view, job) or job.meta.created_at, zone)
+    covered_until = max(get_backed_up_time(view, job), find_earlier_instant_run(view, job))
+    due = cron.next_due_time(covered_until or job.meta.created_at, zone)
     following = None if due is None else cron.next_due_time(due, zone)
     return due if due is not None and now > min(due + BACKUP_OVERDUE_S, following or now) else 0.0
 

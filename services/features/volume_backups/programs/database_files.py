@@ -1,16 +1,14 @@
-"""Finds databases in a volume by their files, and replaces their live files with a consistent copy.
+"""Finds the consistent copies and dumps that hooks write, and the live files that they stand in for.
 
-restic reads one file after another, so the files of a running database in a snapshot are from different moments. The
-server may start on them and still have lost or duplicate rows. A ``before`` hook can write a consistent copy with the
-database's own tool, under a name with the suffix ``CONSISTENT_SUFFIX``:
+A backup needs no hook, but stored jobs, managed Valkey, and existing snapshots have these copies. Their names end with
+``CONSISTENT_SUFFIX``:
 
 - PostgreSQL: a base backup in ``pgsql_tmp.consistent`` inside the data directory, which is often the whole volume. The
   server omits names that start with ``pgsql_tmp`` from a base backup, so the copy doesn't contain itself.
 - SQLite: a database next to the live one, such as ``app.db.consistent``.
 - Redis: an RDB file next to the directory of the append-only file (AOF), such as ``appendonlydir.consistent``.
 
-A backup scans the volume after restic has read it, and a restore scans the restored tree. Neither follows symbolic
-links, because a task controls the files and the scan may run as root.
+No function follows symbolic links, because a task controls the files and the scan may run as root.
 """
 
 from __future__ import annotations
@@ -34,19 +32,18 @@ SQLITE: Final = "SQLite"
 REDIS: Final = "Redis"
 BASE_BACKUP: Final = f"pgsql_tmp{CONSISTENT_SUFFIX}"
 HEADER_BYTES: Final = 1024
-_SQLITE_HEADER: Final = b"SQLite format 3\0"
+SQLITE_HEADER: Final = b"SQLite format 3\0"
 _RDB_HEADERS: Final = (b"REDIS", b"VALKEY")
 _REDIS_TEMPORARY_PREFIX: Final = "temp-"
 _SQLITE_JOURNALS: Final = ("-wal", "-journal")
-_DUMP_HEADERS: Final = {
-    "psql": (b"--\n-- PostgreSQL database ",),
-    "pg_restore": (b"PGDMP", b"toc.dat\0"),
-    "mysql": (b"-- MySQL dump",),
-    "mariadb": (b"-- MariaDB dump", b"/*M!999999\\-", b"/*!999999\\-"),
-    "mongorestore": (b"\x6d\xe2\x99\x81",),
-}
-"""Each program that loads dumps, and how those dumps start."""
-_COMPRESSION_HEADERS: Final = {"gzip": b"\x1f\x8b", "xz": b"\xfd7zXZ\0", "zstd": b"\x28\xb5\x2f\xfd", "bzip2": b"BZh"}
+_DUMP_HEADERS: Final = (
+    b"--\n-- PostgreSQL database ", b"PGDMP", b"toc.dat\0",
+    b"-- MySQL dump", b"-- MariaDB dump", b"/*M!999999\\-", b"/*!999999\\-",
+    b"\x6d\xe2\x99\x81",
+)  # fmt: skip
+"""How the dumps of PostgreSQL, MySQL and MariaDB, and MongoDB start."""
+_GZIP_HEADER, _XZ_HEADER = b"\x1f\x8b", b"\xfd7zXZ\0"
+_ZSTD_AND_BZIP2_HEADERS: Final = (b"\x28\xb5\x2f\xfd", b"BZh")
 _XZ_MEMORY_MAX_BYTES: Final = 128 << 20
 _DUMP_NAME: Final = re.compile(r"dump|\.sql\b")
 _SERVER_FILE: Final = re.compile(
@@ -81,14 +78,11 @@ class Database(NamedTuple):
         return self.copy is not None and self.copied_at >= at
 
 
-def find_databases(volume: Path, is_changed: IsChanged, *, is_in_use: bool = True) -> list[Database]:
-    """Return the databases in a volume. A SQLite file is listed only if it is live or has a consistent copy.
-
-    Unless the volume ``is_in_use``, the files of a killed server don't count as live: it recovers from them.
-    """
+def find_databases(volume: Path, is_changed: IsChanged) -> list[Database]:
+    """Return the databases in a volume. A SQLite file is listed only if it is live or has a consistent copy."""
     found: list[Database] = []
     for directory, entries in _walk(volume):
-        found += _find_server(directory, entries, is_changed, is_in_use=is_in_use)
+        found += _find_server(directory, entries, is_changed)
         for name in (name for name, status in entries.items() if stat.S_ISREG(status.st_mode)):
             if name.endswith(".manifest"):
                 # Redis writes its next manifest under this prefix, and then renames it. Both belong to one database.
@@ -100,16 +94,20 @@ def find_databases(volume: Path, is_changed: IsChanged, *, is_in_use: bool = Tru
     return sorted(found, key=lambda each: each.path)
 
 
-def list_sqlite_files(volume: Path) -> list[Path]:
-    """Return all SQLite databases in a volume, except consistent copies."""
-    paths = (directory / name for directory, entries in _walk(volume) for name in entries)
-    return sorted(x for x in paths if x.suffix != CONSISTENT_SUFFIX and _read_header(x).startswith(_SQLITE_HEADER))
+def list_copied_paths(volume: Path, since: float) -> set[str]:
+    """Return the relative paths of the live files and directories that a restore replaces with a hook's new copy."""
+    paths: set[str] = set()
+    for database in find_databases(volume, lambda _: False):
+        if database.has_copy_since(since):
+            path = (database.path.parent if database.engine == REDIS else database.path).relative_to(volume)
+            paths.update(f"{path}{suffix}" for suffix in ("", *_SQLITE_JOURNALS, "-shm"))
+    return paths
 
 
-def _find_server(directory: Path, entries: _Entries, is_changed: IsChanged, *, is_in_use: bool) -> Iterator[Database]:
+def _find_server(directory: Path, entries: _Entries, is_changed: IsChanged) -> Iterator[Database]:
     for engine, names, lock in _SERVERS:
         if entries.keys() >= names:
-            is_running = is_in_use and lock in entries and entries[lock].st_size > 0
+            is_running = lock in entries and entries[lock].st_size > 0
             statuses = (*each.values() for _, each in _walk(directory))
             database = Database(engine, directory, is_running or any(map(is_changed, statuses)))
             copy = directory / BASE_BACKUP
@@ -125,9 +123,9 @@ def _find_sqlite(directory: Path, name: str, entries: _Entries, is_changed: IsCh
     # connection that only reads creates an empty write-ahead log.
     files = (entries.get(name + suffix) for suffix in ("", *_SQLITE_JOURNALS))
     is_live = any(each is not None and each.st_size and is_changed(each) for each in files)
-    if (is_live or name + CONSISTENT_SUFFIX in entries) and _read_header(directory / name).startswith(_SQLITE_HEADER):
+    if (is_live or name + CONSISTENT_SUFFIX in entries) and _read_header(directory / name).startswith(SQLITE_HEADER):
         copy = directory / (name + CONSISTENT_SUFFIX)
-        yield _with_copy(Database(SQLITE, directory / name, is_live), copy, copy, _SQLITE_HEADER)
+        yield _with_copy(Database(SQLITE, directory / name, is_live), copy, copy, SQLITE_HEADER)
 
 
 def _find_redis(manifest: Path, volume: Path, *, is_rewritten: bool) -> Iterator[Database]:
@@ -154,24 +152,20 @@ def find_dump(volume: Path, since: float) -> Path | None:
         for name, status in entries.items()
         if stat.S_ISREG(status.st_mode) and status.st_mtime >= since
     ]
-    return next((path for _, path in sorted(files, reverse=True) if list_dump_tools(path)), None)
+    return next((path for _, path in sorted(files, reverse=True) if _is_dump(path)), None)
 
 
-def list_dump_tools(path: Path) -> list[str]:
-    """Return the programs that decompress and load a dump, or nothing if a file isn't a dump."""
+def _is_dump(path: Path) -> bool:
     header = _read_header(path)
-    if header and path.name.endswith((".bson", ".bson.gz")):
-        return ["mongorestore"]
-    tools = [tool for tool, start in _COMPRESSION_HEADERS.items() if header.startswith(start)]
     with suppress(zlib.error, lzma.LZMAError):
-        if tools == ["gzip"]:
+        if header.startswith(_GZIP_HEADER):
             header = zlib.decompressobj(zlib.MAX_WBITS | 16).decompress(header, HEADER_BYTES)
-        elif tools == ["xz"]:
+        elif header.startswith(_XZ_HEADER):
             header = lzma.LZMADecompressor(memlimit=_XZ_MEMORY_MAX_BYTES).decompress(header, HEADER_BYTES)
-        elif tools:
+        elif header.startswith(_ZSTD_AND_BZIP2_HEADERS):
             # These formats can't be decompressed from their first bytes, so only the name is left to judge by.
-            return tools if _DUMP_NAME.search(path.name) else []
-    return next(([*tools, tool] for tool, starts in _DUMP_HEADERS.items() if header.startswith(starts)), [])
+            return _DUMP_NAME.search(path.name) is not None
+    return header.startswith(_DUMP_HEADERS) or (bool(header) and path.name.endswith((".bson", ".bson.gz")))
 
 
 def replace_live_files(database: Database) -> None:

@@ -4,7 +4,7 @@ Invariants:
 
 - The volume gets the whole snapshot or nothing, and no existing data is overwritten or deleted.
 - A database's consistent copy replaces its live files, unless the copy is left over from an earlier backup.
-- Live files without such a copy always cause a warning or an error.
+- A snapshot that may mix different moments always causes a warning or an error.
 """
 
 from __future__ import annotations
@@ -200,11 +200,12 @@ def _prepare_databases(top: Path, snapshot: Snapshot, *, has_dump: bool) -> str:
     if live or INCONSISTENT in tags:
         has_server = any(each.engine not in {database_files.SQLITE, database_files.REDIS} for each in live)
         dump = database_files.find_dump(top, since) if has_server else None
-        warning = format_inconsistency(
-            database_files.describe_databases(live, top) if live else "a running database",
-            "" if dump is None else str(dump.relative_to(top)),
-            () if dump is None else database_files.list_dump_tools(dump),
+        files = (
+            f"the files of {database_files.describe_databases(live, top)}" if live else "files from different moments"
         )
+        warning = format_inconsistency(f"it has {files}, which can be corrupt after a restore")
+        if dump is not None:
+            warning += f", but it also has a dump in the file {str(dump.relative_to(top))!r}"
         if TESTED_VOLUME in os.environ or (os.environ.get(PREFERS_DUMP) and has_server and (dump or has_dump)):
             write_task_message(warning)
             raise FailedPrecondition(warning)

@@ -9,8 +9,7 @@ Invariants:
 - After an integrity check finds damage, every run fails and deletes no backups until a check of all data passes.
 - The retention policy deletes only snapshots of the volume's branch (``core/branches.py``). If the job sets
   ``RETENTION_TAG``, it deletes only the job's own.
-- A snapshot with the files of a running database succeeds with a warning, unless the job's hook has just written a
-  consistent copy of that database (``database_files.py``).
+- A snapshot that may mix different moments has the tag ``INCONSISTENT`` and a warning (``instant_uploads.py``).
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ from swarmbus.features.volume_backups.programs.change_detection import (
     settle_timestamps,
     write_upload_record,
 )
-from swarmbus.features.volume_backups.programs.database_files import describe_databases, find_databases
+from swarmbus.features.volume_backups.programs.instant_uploads import Outcome, Request, Run, upload_instant
 from swarmbus.features.volume_backups.programs.link_targets import check_link_targets
 from swarmbus.features.volume_backups.programs.restic import CLUSTER_MAINTENANCE_SIZE, ResticRepository, SnapshotListing
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, plan_upload
@@ -54,11 +53,11 @@ from swarmbus.features.volume_backups.programs.upload_slots import count_upload_
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.status.backup_messages import format_branch_conflict, format_inconsistency
+from swarmbus.kit.model.status.backup_messages import EARLIER_INSTANT, format_branch_conflict, format_inconsistency
 from swarmbus.kit.model.storage import volume_copies
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.text import format_names
-from swarmbus.kit.runtime.files import write_atomic
+from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
 UNREAD_LISTED_MAX: Final = 3
 _EXPIRED_SHARE: Final = 0.05
@@ -124,8 +123,7 @@ def _upload_if_changed(
         last = UploadRecord(read_all_at=last.read_all_at)
     data = fingerprint_tree(directory) if plan.fingerprint is None else plan.fingerprint
     requests = [os.environ.get(each) for each in (records.SKIP_UNCHANGED, records.KEEP_CURRENT)]
-    is_unused = _task_file_path(volume_copies.UNUSED_FILE).exists()
-    inputs = (data, repository.fingerprint_settings(), requests, keep, is_quiesced, is_unused)
+    inputs = (data, repository.fingerprint_settings(), requests, keep, is_quiesced)
     fingerprint = hashlib.sha256(msgspec.json.encode(inputs)).hexdigest()
     if data and fingerprint == last.fingerprint and last.saved is not None and not last.is_full_read_due(now):
         saved = last.saved if plan.as_of is None else msgspec.structs.replace(last.saved, at=plan.as_of)
@@ -156,33 +154,30 @@ def _upload(
     known = last.backups if last.has_recent_listing(now) and not repository.is_requested else repository.open().backups
     earlier = [each for each in known if each.series == repository.series]
     bookmarks = repository.open_bookmarks(directory).read()
-    lineage, tags = _record_lineage(repository, directory, earlier, now)
-    parent = next((each.id for each in earlier if each.lineage.token == lineage.previous), "")
-    if last.is_full_read_due(now) and not (is_quiesced or repository.is_archive):
-        parent = ""  # A running writer can change a memory-mapped file without a new modification time.
-    hook_marker = _task_file_path(volume_copies.HOOK_STARTED_FILE)
-    hook_started_at = hook_marker.stat().st_mtime if hook_marker.exists() else 0.0
-    pending, unread = repository.back_up(
-        directory, is_quiesced=is_quiesced, hook_started_at=hook_started_at, tags=(*tags, *plan.tags), parent=parent
-    )
-    _task_file_path(volume_copies.READ_FILE).touch()
-    if unread:
-        # A failed deletion is harmless: a pending snapshot isn't treated as a backup, and the next successful run
-        # deletes it.
-        with suppress(SwarmError):
-            repository.run("forget", "-q", pending.id)
-        raise FailedPrecondition(f"the backup cannot read all files: {format_names(unread, UNREAD_LISTED_MAX, '; ')}")
-    is_consistent = is_quiesced or repository.is_archive
-    warnings = [] if is_consistent else list(_check_databases(directory, pending.at, hook_started_at or pending.at))
-    snapshot, listing = repository.mark_snapshot_complete(pending.id, INCONSISTENT if warnings else CONSISTENT)
-    saved_volume = msgspec.structs.replace(
-        pending, id=snapshot.id[:8], at=snapshot.created_at if plan.as_of is None else plan.as_of
-    )
+    reads_all = last.is_full_read_due(now) and not (is_quiesced or repository.is_archive)
+    uploader = _Uploader(repository, directory, earlier, plan.tags, now, reads_all=reads_all, is_quiesced=is_quiesced)
+    if is_quiesced or repository.is_archive:
+        uploader.upload(directory, 0.0)
+        outcome = Outcome()
+    else:
+        outcome = upload_instant(_describe_run(repository, directory, earlier, bookmarks, now), uploader)
+    warnings = [EARLIER_INSTANT] if outcome.is_earlier else []
+    if outcome.problem:
+        warnings.append(format_inconsistency(f"its files kept changing, and {outcome.problem}"))
+    if (pending := uploader.pending) is None:
+        snapshot, listing = earlier[-1], repository.open()
+        saved_volume = SavedVolume(id=snapshot.id[:8], at=snapshot.created_at)
+        print(f"nothing was uploaded: snapshot {saved_volume.id} remains the newest", flush=True)
+    else:
+        snapshot, listing = repository.mark_snapshot_complete(
+            pending.id, INCONSISTENT if outcome.problem else CONSISTENT
+        )
+        saved_volume = msgspec.structs.replace(
+            pending, id=snapshot.id[:8], at=snapshot.created_at if plan.as_of is None else plan.as_of
+        )
+        sizes = f"{format_size(pending.size_bytes)}, of which {format_size(pending.stored_bytes)} are new"
+        print(f"snapshot {saved_volume.id}: {sizes}", flush=True)
     _write_backup_result(listing.backups, saved_volume)
-    print(
-        f"snapshot {saved_volume.id}: {format_size(saved_volume.size_bytes)}, of which {format_size(saved_volume.stored_bytes)} are new",
-        flush=True,
-    )
     leftovers = [each for each in listing.leftovers if _is_abandoned(each, bookmarks, now)]
     listing = msgspec.structs.replace(listing, leftovers=leftovers)
     problems = list(_check_and_prune_repository(repository, listing, snapshot, saved_volume, keep, now))
@@ -192,12 +187,86 @@ def _upload(
     if others := [each.head for each in branches if snapshot not in each.snapshots]:
         problems.append(format_branch_conflict(others[-1].id[:TOKEN_LENGTH], format_timestamp(others[-1].created_at)))
     return UploadRecord(
-        read_all_at=now if last.is_full_read_due(now) else last.read_all_at,
+        read_all_at=now if pending and last.is_full_read_due(now) else last.read_all_at,
         at=now,
-        token="" if problems else lineage.token,  # Only another upload can show that a problem is resolved.
+        # Only another upload can show that a problem is resolved, or has the changes after an earlier instant.
+        token="" if problems or warnings else snapshot.lineage.token,
         saved=saved_volume,
         backups=tuple(listing.backups),
         warnings=(*warnings, *problems),
+    )
+
+
+class _Uploader:
+    """Stores the pending snapshots of one run. All but the last are discarded."""
+
+    def __init__(
+        self,
+        repository: ResticRepository,
+        volume: Path,
+        earlier: Sequence[Snapshot],
+        tags: Sequence[str],
+        now: float,
+        *,
+        reads_all: bool,
+        is_quiesced: bool,
+    ) -> None:
+        self._repository, self._volume, self._earlier, self._tags, self._now = repository, volume, earlier, tags, now
+        self._reads_all, self._is_quiesced = reads_all, is_quiesced
+        self.pending: SavedVolume | None = None
+
+    def upload(self, directory: Path, at: float) -> None:
+        lineage, tags = _record_lineage(self._repository, self._volume, self._earlier, self._now)
+        parent = next((each.id for each in self._earlier if each.lineage.token == lineage.previous), "")
+        self.pending, unread = self._repository.back_up(
+            directory,
+            is_quiesced=self._is_quiesced,
+            hook_started_at=_read_hook()[1],
+            tags=(*tags, *self._tags, *([f"{records.INSTANT_TAG_PREFIX}{at}"] if at else [])),
+            # A running writer can change a memory-mapped file without a new modification time.
+            parent="" if self._reads_all else parent,
+        )
+        _task_file_path(volume_copies.READ_FILE).touch()
+        if unread:
+            self.discard()
+            raise FailedPrecondition(
+                f"the backup cannot read all files: {format_names(unread, UNREAD_LISTED_MAX, '; ')}"
+            )
+
+    def discard(self) -> None:
+        assert self.pending is not None, "only an upload can be discarded"
+        # A failed deletion is harmless: a pending snapshot isn't treated as a backup, and a later run deletes it.
+        with suppress(SwarmError):
+            self._repository.run("forget", "-q", self.pending.id)
+        self.pending = None
+
+
+def _read_hook() -> tuple[str, float]:
+    """Return the ``before`` hook of this run and its start time, if one ran."""
+    marker = _task_file_path(volume_copies.HOOK_STARTED_FILE)
+    return (marker.read_text(), marker.stat().st_mtime) if marker.exists() else ("", 0.0)
+
+
+def _describe_run(
+    repository: ResticRepository, volume: Path, earlier: Sequence[Snapshot], bookmarks: Sequence[Bookmark], now: float
+) -> Run:
+    command, served = os.environ.get(records.REQUEST, ""), repository.upload_record.with_suffix(".command")
+    request = Request.SCHEDULE
+    if command not in {"", read_text_or_empty(served)}:
+        request = Request.PAUSE if command.endswith(records.PAUSE_SUFFIX) else Request.COMMAND
+        with suppress(OSError):  # The disk may be full.
+            served.write_text(command)
+    newest, (hook, hook_started_at) = earlier[-1] if earlier else None, _read_hook()
+    is_own = newest is not None and any(each.token == newest.lineage.token for each in bookmarks)
+    return Run(
+        volume=volume,
+        copies_dir=repository.upload_record.parents[1],
+        task_dir=Path(os.environ[volume_copies.RESULT]).parent,
+        started_at=hook_started_at or now,
+        request=request,
+        hook=hook,
+        previous_at=0.0 if newest is None else newest.created_at,
+        can_keep_previous=is_own and CONSISTENT in (earlier[-1].tags or ()),
     )
 
 
@@ -238,14 +307,6 @@ def _is_abandoned(leftover: Snapshot, bookmarks: Sequence[Bookmark], now: float)
     lineage = leftover.lineage
     is_own = any(each.token == lineage.token for each in bookmarks)
     return is_own or not lineage.number or now - leftover.created_at > _ABANDONED_S
-
-
-def _check_databases(directory: Path, read_since: float, copied_since: float) -> Iterator[str]:
-    """Yield a warning if restic has read the files of a running database that has no new consistent copy."""
-    is_in_use = not _task_file_path(volume_copies.UNUSED_FILE).exists()
-    databases = find_databases(directory, lambda status: status.st_ctime >= read_since, is_in_use=is_in_use)
-    if live := [each for each in databases if each.is_live and not each.has_copy_since(copied_since)]:
-        yield format_inconsistency(describe_databases(live, directory))
 
 
 def _check_and_prune_repository(

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from secrets import token_hex
 
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.volume_backups.core.restore_target import choose_backup_job
-from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION
+from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, PAUSE_SUFFIX
 from swarmbus.features.volume_backups.spec.destinations import parse_destination, parse_retention
 from swarmbus.features.volume_backups.spec.options import (
     NO_TASK_FOR_COMMAND,
@@ -25,6 +26,7 @@ from swarmbus.features.volume_backups.workflows.jobs import (
     list_backup_jobs,
     with_forced_upload,
     with_keep_current,
+    with_request,
 )
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import FailedPrecondition, NotFound
@@ -48,7 +50,7 @@ class BackupResult(Value, frozen=True, kw_only=True):
     snapshot: SavedVolume | None = None
     """The new snapshot; None only with ``detach``."""
     warning: str = ""
-    """A problem that didn't prevent the snapshot."""
+    """A problem that didn't prevent the snapshot, such as that it may mix files from different moments."""
 
 
 @Workflow
@@ -66,6 +68,7 @@ async def back_up_volume(
     secrets: Mapping[str, str] = {},
     remove_secrets: Iterable[str] = (),
     keep_current: bool = False,
+    pause: bool = False,
     detach: bool = False,
     progress: ProgressCallback | None = None,
 ) -> BackupResult:
@@ -74,14 +77,20 @@ async def back_up_volume(
     An option that is None keeps the job's setting, and an empty ``schedule``, ``before``, or ``after`` removes it.
     ``secrets`` maps variables to secret names. Raises InvalidArgument, NotFound, or FailedPrecondition if the job fails.
     With ``detach``, or if you cancel the call, the job continues in the cluster. ``keep_current`` resolves a conflict
-    between branches of the backups in favor of the volume's current data.
+    between branches of the backups in favor of the volume's current data. ``pause`` lets this backup pause the
+    volume's tasks, even if they paused within the last hour.
     """
     reading = ErrorCollector()
     options = BackupOptions(to=to, cron=schedule, time_zone=time_zone, stop=stop, before=before, after=after)
     options = parse_backup_options(reading, options, keep, map("=".join, secrets.items()), remove_secrets)
     reading.raise_if_errors()
     return await run_backup(
-        Context(client, CallbackReporter(progress)), volume, options, detach=detach, keep_current=keep_current
+        Context(client, CallbackReporter(progress)),
+        volume,
+        options,
+        detach=detach,
+        keep_current=keep_current,
+        pause=pause,
     )
 
 
@@ -115,7 +124,7 @@ def parse_secret_options(reading: ErrorCollector, texts: Iterable[str]) -> dict[
 
 
 async def run_backup(
-    context: Context, volume: str, options: BackupOptions, *, detach: bool, keep_current: bool
+    context: Context, volume: str, options: BackupOptions, *, detach: bool, keep_current: bool, pause: bool
 ) -> BackupResult:
     """Apply a validated request to a volume's backup job, and run the job now regardless of its schedule."""
     key = await get_pinned_volume_key(context, volume)
@@ -123,20 +132,21 @@ async def run_backup(
     copied = None if known is None else known.spec.task.copies
     stops = copied is not None and copied.stop if options.stop is None else options.stop
     serving = await list_serving_tasks(context, (), (key,)) if stops and not detach else []
+    request = token_hex(8) + (PAUSE_SUFFIX if pause else "")
     if known is not None and is_cluster_job(known.spec):
         job = await update_cluster_job(context, known, options)
     elif known is not None and options == BackupOptions():
         job = known
     else:
-        job = await create_or_update_backup_job(context, key, options)
+        job = await create_or_update_backup_job(context, key, options, request)
     if keep_current:
         now = await fetch_cluster_time(context)
         job = await context.client.services.update(
-            job.id, lambda spec: with_forced_upload(with_keep_current(spec, now))
+            job.id, lambda spec: with_forced_upload(with_request(with_keep_current(spec, now), request))
         )
     # Force a run, except for a new job without a schedule, which starts automatically.
     elif known is not None or options.cron:
-        job = await context.client.services.update(job.id, with_forced_upload)
+        job = await context.client.services.update(job.id, lambda spec: with_forced_upload(with_request(spec, request)))
     if detach:
         return BackupResult(job=job)
     reported: set[str] = set()

@@ -21,6 +21,7 @@ from swarmbus.features.volume_backups.records import (
     KEEP_CURRENT,
     KEY,
     RECOVERY_KEY,
+    REQUEST,
     RETENTION_TAG,
     SAVE,
     SKIP_UNCHANGED,
@@ -224,6 +225,14 @@ def with_forced_upload(spec: ServiceSpec) -> ServiceSpec:
     return update_declaration(spec, replace(forced, task=task), kind)
 
 
+def with_request(spec: ServiceSpec, request: str) -> ServiceSpec:
+    """Return a job whose next run has the data of now, because a user waits for it. ``request`` is for ``REQUEST``."""
+    kind, env = classify_system_task(spec), spec.task.container.env
+    assert kind is not None, "the caller found the job by its kind"
+    env = (*(each for each in env if each.partition("=")[0] != REQUEST), f"{REQUEST}={request}")
+    return update_declaration(spec, replace_container(spec, env=env), kind)
+
+
 def _without_keep_current(env: Iterable[str]) -> tuple[str, ...]:
     return tuple(each for each in env if each.partition("=")[0] != KEEP_CURRENT)
 
@@ -251,7 +260,9 @@ def _is_new_destination(old: BackupJobSettings, new: BackupJobSettings) -> bool:
     return not old.to or parse_destination(old.to) != parse_destination(new.to)
 
 
-async def create_or_update_backup_job(context: Context, key: VolumeKey, options: BackupOptions) -> Service:
+async def create_or_update_backup_job(
+    context: Context, key: VolumeKey, options: BackupOptions, request: str = ""
+) -> Service:
     """Create or change the job that backs a volume up, report the settings that changed, and return the job."""
     client, output = context.client, context.output
     services = await client.services.list()
@@ -268,7 +279,7 @@ async def create_or_update_backup_job(context: Context, key: VolumeKey, options:
     )
     wanted = apply_backup_options(spec, options, where, given)
     if known is None:
-        job = await client.services.create(wanted)
+        job = await client.services.create(with_request(wanted, request) if request else wanted)
         output.print_to_stderr(
             f"created backup job {job.name}, which keeps {format_settings(get_job_settings(wanted))['keep']}"
         )

@@ -30,7 +30,7 @@ from swarmbus.features.volume_backups.records import (
 )
 from swarmbus.features.volume_backups.spec.destinations import parse_destination
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, is_cluster_job
-from swarmbus.features.volume_backups.workflows import cluster_copies, dump_steps, jobs
+from swarmbus.features.volume_backups.workflows import cluster_copies, jobs
 from swarmbus.features.volume_backups.workflows.backup import (
     choose_job,
     find_backup_problem,
@@ -47,14 +47,14 @@ from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACK
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
 from swarmbus.kit.model.previous_release.backup_results import reports_branch_choices
-from swarmbus.kit.model.status.backup_messages import parse_dump_path, reports_inconsistency
+from swarmbus.kit.model.status.backup_messages import reports_inconsistency
+from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.status.volume_availability import (
     Nodes,
     find_available_copy,
     get_node_display_name,
     get_volume_node_name,
 )
-from swarmbus.kit.model.storage.databases import recognize_database
 from swarmbus.kit.model.storage.local_volumes import (
     DOCKER,
     NAME_MAX,
@@ -101,7 +101,7 @@ class RestoreResult(Value, frozen=True, kw_only=True):
     old_copy: str
     """The name to which an outdated copy of the volume on the node was renamed, or empty if there was no such copy."""
     warning: str = ""
-    """Set if the volume has files that were copied from a running database, with the steps to load a dump."""
+    """Set if the snapshot may mix files from different moments."""
 
 
 @Workflow
@@ -167,29 +167,14 @@ async def run_restore(context: Context, volume: str, options: RestoreOptions) ->
     has_dump = DUMP_COMMAND.search(request.before) is not None
     request = request._replace(contents=HAS_DUMP if env[PREFERS_DUMP] and has_dump else "")
     job = await start_restore(context, key, request, ["--verify"] * options.verify, target.constraints, env)
-    again = ["swarmctl", "volume", "restore", volume, *_list_source_flags(options, request), "--node"]
     try:
         node_id, snapshot, warning = await watch_restore(context, key, request, job, pinned)
     except _RejectedAsInconsistent as error:
-        node = get_node_display_name(error.node_id, nodes)
-        server = next((each for each in consumers if recognize_database(each.spec.task)), consumers[0])
-        emptying = [f"swarmctl service rm {job.name}"]
-        if any(each.volume.node_id == error.node_id and each.volume.held.made_at for each in copies):
-            emptying += (
-                f"# {node} has an outdated copy; save it first if you need it",
-                dump_steps.format_removal(key, node),
-            )
-        load = dump_steps.build_load_command(error.report, request.before)
-        error.add_note(dump_steps.format_dump_steps([*again, node], key, node, server.name, emptying, load))
+        again = swarmctl("volume restore", volume, *_list_source_flags(options, request), "--as", f"{key.name}-dump")
+        error.add_note(f"nothing was restored. To get the dump, run {again}, and load it into an empty database")
         error.add_note("to start on the copied files anyway, add --allow-inconsistent")
         raise
     node = get_node_display_name(node_id, nodes)
-    if not options.allow_inconsistent and reports_inconsistency(warning) and (has_dump or parse_dump_path(warning)):
-        load, restore = (
-            dump_steps.build_load_command(warning, request.before),
-            [*again, node] if key == original else [],
-        )
-        warning += dump_steps.explain_restored_dump(restore, key, node, load, has_other_copies=bool(copies))
     return RestoreResult(
         volume=key,
         node=node,
@@ -266,9 +251,6 @@ class AmbiguousSelection(FailedPrecondition):
 
 class _RejectedAsInconsistent(FailedPrecondition):
     """A node didn't restore the live files of a database, because the snapshot has a dump or is being tested."""
-
-    node_id: NodeId
-    report: str
 
 
 class RestoredSnapshot(NamedTuple):
@@ -357,10 +339,8 @@ async def finish_restore(context: Context, key: VolumeKey, request: BackupSelect
         for failed in await context.list_service_tasks(job):
             if reports_branch_choices(failed.status.error):
                 raise AmbiguousSelection(f"cannot select a backup: {failed.status.error}") from None
-            if failed.node_id is not None and reports_inconsistency(failed.status.error):
-                rejection = _RejectedAsInconsistent(f"cannot restore {request}: {failed.status.error}")
-                rejection.node_id, rejection.report = failed.node_id, failed.status.error
-                raise rejection from None
+            if reports_inconsistency(failed.status.error):
+                raise _RejectedAsInconsistent(f"cannot restore {request}: {failed.status.error}") from None
         raise
     node_id, saved = task.node_id, task.status.saved
     assert node_id is not None, "a completed task has a node"

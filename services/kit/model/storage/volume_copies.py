@@ -7,6 +7,7 @@ from typing import Final
 
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import TaskSpec
+from swarmbus.kit.model.value import Value
 
 VOLUME_PATH_VARIABLE: Final = "SWARMBUS_COPIED"
 """The environment variable with the path of the volume, or of a copy of it that no task writes to."""
@@ -22,9 +23,21 @@ HOOK_OUTPUT_FILE: Final = "hook-output"
 The backup task copies this output to its log.
 """
 HOOK_STARTED_FILE: Final = "hook-started"
-"""The file that the agent creates next to a backup's result file before it runs the ``before`` hook."""
-UNUSED_FILE: Final = "volume-unused"
-"""The file that the agent creates next to a backup's result file if no running task writes to the volume."""
+"""The file next to a backup's result file to which the agent writes the ``before`` hook, before it runs that hook."""
+PAUSE_REQUEST_FILE: Final = "pause-request"
+"""The file that a backup task creates next to its result file to have the volume's writers paused."""
+PAUSE_FILE: Final = "pause"
+"""The agent's reply, a ``Pause``. It is deleted before the writers resume, and deleting it resumes them."""
+PAUSE_MAX_S: Final = 2.0
+PAUSE_INTERVAL_S: Final = 3600.0
+STAGING: Final = "staging"
+"""The directory next to ``CACHE``, which restic skips. Each volume has a directory in it, with the next three entries."""
+STAGING_LOCK: Final = "lock"
+"""Locked while the staged copy is in use. Its modification time is that of the last use."""
+STAGING_VOLUME: Final = "volume"
+"""A symbolic link to the volume."""
+STAGING_COPY: Final = "copy"
+"""The directory with the staged copy, or a symbolic link to one on the volume's disk."""
 PREFLIGHT: Final = "--preflight"
 """The flag that makes ``swarmctl volume save`` only verify that the repository is usable."""
 CACHE: Final = "SWARMBUS_COPY_CACHE"
@@ -46,6 +59,16 @@ _WITH_PIPEFAIL: Final = (
     'exec sh -c "$1"'
 )
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
+
+
+class Pause(Value, frozen=True, kw_only=True):
+    """The agent's reply to a backup's request for a pause."""
+
+    ends_at: float = 0.0
+    """The time on the host's monotonic clock at which the tasks resume at the latest."""
+    tasks: int = 0
+    error: str = ""
+    """The reason that the tasks aren't paused."""
 
 
 def build_shell_command(line: str) -> tuple[str, ...]:
