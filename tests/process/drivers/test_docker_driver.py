@@ -10,11 +10,11 @@ import signal
 import socket
 import urllib.request
 from collections.abc import Iterator
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from ipaddress import IPv4Address
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -29,6 +29,7 @@ from swarmbus.agent.shell.app import AgentApp
 from swarmbus.agent.shell.health import HealthCheckRunner, run_command
 from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.agent.shell.port_locator import PortLocator
+from swarmbus.agent.shell.volume_copy_pauses import WriterPauses
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.model.objects import Network
@@ -43,10 +44,12 @@ from swarmbus.kit.model.specs import (
     PortConfig,
     Resources,
     TaskSpec,
+    VolumeCopy,
 )
 from swarmbus.kit.model.states import LogStream, MountType, PublishMode, TaskState
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.ids import SystemIds
+from swarmbus.kit.runtime.tasks import TaskOwner
 from tests.support.components.docker_node import Node, lines_of, node_on, prepare_and_start
 from tests.support.fakes.registry import credentials, one_registry
 from tests.support.fakes.scripted_dispatcher import (
@@ -355,6 +358,30 @@ def test_agent_runs_health_check_until_task_is_healthy_and_docker_engine_runs_it
             await prepare_and_start(never)
             with pytest.raises(Failed, match="never healthy"):
                 await health.wait_until_healthy(never, msgspec.structs.replace(container, health_check=check))
+
+    run_async(scenario())
+
+
+def test_container_survives_engine_health_checks_that_fail_during_pause(engine: DockerEngine, tmp_path: Path) -> None:
+    async def scenario() -> None:
+        tasks = Mock(hold_volume_writers=lambda _: nullcontext([Mock(**{"spec.task": TaskSpec()})]))
+        pauses = WriterPauses(tmp_path, SystemClock(), lambda: tasks)
+        async with (
+            node_on(engine, tmp_path, was_paused_since=pauses.was_paused_since) as node,
+            TaskOwner("test") as owner,
+        ):
+            check = HealthCheck(test=("CMD", "test", "!", "-e", "/tmp/ill"), interval_s=0.2, timeout_s=1, retries=1)
+            controller = await node.task("sleep 100000", ContainerSpec(health_check=check, stop_grace_period_s=0.2))
+            tasks.get_controller = AsyncMock(return_value=controller)
+            await prepare_and_start(controller)
+            assert await controller.watch_health()
+            exiting = owner.spawn("wait", controller.wait())
+            (tmp_path / "copies").mkdir()
+            (tmp_path / "request").touch()
+            await pauses.serve(VolumeCopy(name="data"), tmp_path / "request")
+            assert not exiting.done()
+            await run_command(controller, ("touch", "/tmp/ill"), 10)
+            assert (await exiting).message == "unhealthy: exit code 1"
 
     run_async(scenario())
 

@@ -90,7 +90,7 @@ def check_backups(node: SwarmNode, tmp_path: Path) -> None:
     destination = ("--to", f"{node.name}:{tmp_path}/backups")
 
     def back_up(volume: str, check: str, *hooks: str) -> None:
-        assert "warning" not in run(node, "volume", "backup", volume, *destination, *hooks)
+        assert "warning:" not in run(node, "volume", "backup", volume, *destination, *hooks)
         assert "the check passed" in run(node, "volume", "test-restore", volume, "--check", check)
 
     with under_load(node, "shop_redis", REDIS_LOAD, REDIS_CHECK):

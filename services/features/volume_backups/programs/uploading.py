@@ -250,7 +250,10 @@ def _read_hook() -> tuple[str, float]:
 def _describe_run(
     repository: ResticRepository, volume: Path, earlier: Sequence[Snapshot], bookmarks: Sequence[Bookmark], now: float
 ) -> Run:
-    command, served = os.environ.get(records.REQUEST, ""), repository.upload_record.with_suffix(".command")
+    command, served = (
+        os.environ.get(records.REQUEST, ""),
+        repository.upload_record.with_name(f"{repository.directory_name}.command"),
+    )
     request = Request.SCHEDULE
     if command not in {"", read_text_or_empty(served)}:
         request = Request.PAUSE if command.endswith(records.PAUSE_SUFFIX) else Request.COMMAND
