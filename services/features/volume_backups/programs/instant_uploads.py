@@ -192,26 +192,28 @@ def _run_paused_round(run: Run, rounds: StagingRounds, home: Path) -> float:
     write_record("")  # A job that is killed during its pause must not allow another one.
     at, problem = 0.0, "a pause is too short to copy their last changes"
     with _pause_writers(run.task_dir) as (pause, is_paused), suppress(TimeoutError):
-        if pause.error:
-            problem = f"their tasks cannot be paused: {pause.error}"
+        if pause is None or pause.error:
+            problem = f"their tasks cannot be paused: {pause.error if pause else 'the agent did not respond'}"
         elif (found := rounds.run_paused(pause.ends_at)) and is_paused():
             at = found
         elif is_paused():
             problem = f"{min(rounds.conflicts) or '.'!r} changed even during a pause"
+        elif _CLOCK.monotonic() < pause.ends_at:
+            problem = ALREADY_PAUSED  # The agent has restarted, so another pause can succeed.
     write_record("" if at else problem)
-    if not (pause.tasks or pause.error):
+    if pause is None or not (pause.tasks or pause.error):
         record.unlink()  # No task has noticed this pause.
     if not at:
         raise _NoInstant(problem)
-    print(f"paused {pause.tasks} of the volume's tasks to copy their last changes", flush=True)
+    print("paused the volume's tasks to copy their last changes", flush=True)
     return at
 
 
 @contextmanager
-def _pause_writers(task_dir: Path) -> Iterator[tuple[Pause, Callable[[], bool]]]:
-    """Have the agent pause the volume's writers. Yield its reply, and a function that returns whether they still are."""
+def _pause_writers(task_dir: Path) -> Iterator[tuple[Pause | None, Callable[[], bool]]]:
+    """Have the agent pause the volume's writers. Yield any reply, and a function that returns whether they are paused."""
     request, reply = task_dir / volume_copies.PAUSE_REQUEST_FILE, task_dir / volume_copies.PAUSE_FILE
-    pause = Pause(error="the agent did not respond")
+    pause = None
     reply.unlink(missing_ok=True)
     request.touch()
     try:
@@ -219,7 +221,7 @@ def _pause_writers(task_dir: Path) -> Iterator[tuple[Pause, Callable[[], bool]]]
             with suppress(FileNotFoundError):
                 pause = msgspec.json.decode(reply.read_bytes(), type=Pause)
                 break
-        yield pause, lambda: reply.exists() and _CLOCK.monotonic() < pause.ends_at
+        yield pause, lambda: pause is not None and reply.exists() and _CLOCK.monotonic() < pause.ends_at
     finally:
         request.unlink(missing_ok=True)
         reply.unlink(missing_ok=True)
