@@ -92,7 +92,7 @@ class RangeRequestHandler(BaseHTTPRequestHandler):
         return start, max(start, min(int(found[2]) + 1, size)) if found and found[2] else size
 
     def reply(self, status: HTTPStatus, body: bytes = b"", headers: Headers = _NONE, reason: str | None = None) -> None:
-        self._respond(status, reason, {"Content-Type": "text/plain", **headers}, len(body), (body,))
+        self.respond(status, reason, {"Content-Type": "text/plain", **headers}, len(body), (body,))
 
     def send_requested_range(
         self, size: int, read: Callable[[int, int], Iterable[bytes]], headers: Headers = _NONE
@@ -102,9 +102,9 @@ class RangeRequestHandler(BaseHTTPRequestHandler):
         status, headers = HTTPStatus.OK, {"Content-Type": "application/octet-stream", **headers}
         if _RANGE.fullmatch(self.headers.get("Range", "")):
             status, headers["Content-Range"] = HTTPStatus.PARTIAL_CONTENT, f"bytes {start}-{end - 1}/{size}"
-        self._respond(status, None, headers, end - start, read(start, end))
+        self.respond(status, None, headers, end - start, read(start, end))
 
-    def _respond(
+    def respond(
         self, status: HTTPStatus, reason: str | None, headers: Headers, size: int, body: Iterable[bytes]
     ) -> None:
         self.send_response(status, reason)

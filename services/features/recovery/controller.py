@@ -18,6 +18,7 @@ from swarmbus.features.recovery.core.settings import (
     read_master_key,
 )
 from swarmbus.features.recovery.core.state_capture import CapturedState, capture_state
+from swarmbus.features.recovery.grant_sender import GrantSender
 from swarmbus.features.recovery.handlers import register_handlers
 from swarmbus.features.recovery.records import SETTINGS_NAME, STATUS_NAME, Mode, Settings, Status, encode_record
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
@@ -53,6 +54,7 @@ class StateUploadController(Controller):
         self._target_changed = asyncio.Event()
         self._pause_s = CHECK_INTERVAL_S
         dependencies.replica.add_listener(self._on_store_changes)
+        self._grants = GrantSender(dependencies)
         register_handlers(dependencies.requests)
 
     def _on_store_changes(self, batch: ChangeBatch) -> None:
@@ -71,6 +73,11 @@ class StateUploadController(Controller):
         return None
 
     async def run_as_leader(self) -> None:
+        async with TaskOwner("state store") as owner:
+            owner.spawn("grants", self._grants.run())
+            await self._follow_target()
+
+    async def _follow_target(self) -> None:
         while True:
             async with TaskOwner("cluster backups") as owner:  # Its exit cancels an upload to the previous target.
                 if (target := self._find_target()) is not None:

@@ -3,7 +3,7 @@
 Invariants:
 
 - A cluster writes only below ``DESTINATION/CLUSTER_ID``, and only in the mode ``ENABLED``.
-- No task mounts the master key. Tasks get the data key, from which the master key can't be computed.
+- No task mounts the master key. Only the state store gets the data key, from which the master key can't be computed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ import msgspec
 from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.objects import Extension, Object, Resource, Secret, Service
-from swarmbus.kit.model.specs import Annotations
+from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL
+from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.kit.model.value import Value
 
@@ -33,6 +34,11 @@ MASTER_KEY_SECRET: Final = f"{SECRET_PREFIX}master-key"
 """The secret with the kit's key, with which the leader encrypts the cluster state."""
 DATA_KEY_SECRET: Final = f"{SECRET_PREFIX}data-key"
 """The secret with the password of the restic repositories."""
+ACCESS_SECRET: Final = f"{SECRET_PREFIX}access"
+"""The secret in whose place each node gets its own ``ClusterAccess``."""
+ACCESS_SECRET_SPEC: Final = SecretSpec(
+    annotations=Annotations(name=ACCESS_SECRET, labels={SYSTEM_SECRET_LABEL: ""}), data=b"differs on each node"
+)
 
 
 class Mode(StrEnum):
@@ -151,13 +157,17 @@ def is_recovery_object(obj: Object) -> bool:
         case Extension():
             return obj.name == RECOVERY_KIND
         case Service():
-            return any(each.secret_name == DATA_KEY_SECRET for each in obj.spec.task.container.secrets)
+            return any(each.secret_name in {DATA_KEY_SECRET, ACCESS_SECRET} for each in obj.spec.task.container.secrets)
         case _:
             return False
 
 
 def derive_data_key(master_key: str) -> str:
     return _derive(master_key, b"swarmbus recovery data key")
+
+
+def derive_node_token(data_key: str, node_id: str) -> str:
+    return _derive(data_key, f"swarmbus recovery access of {node_id}".encode())
 
 
 def derive_key_id(master_key: str) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
+from swarmbus.features.recovery.core.access import adapt_access_secret
 from swarmbus.features.recovery.core.progress import PROGRESS_NAME, decode_progress
 from swarmbus.features.recovery.core.settings import find_resource, find_settings, read_master_key
 from swarmbus.features.recovery.records import (
@@ -58,5 +59,6 @@ PART: Final = RulesPart(
     is_restoring=_is_recovering,
     list_recorded_images=_list_held_images,
     check_secret_change=_protect_keys,
+    adapt_secret_to_node=adapt_access_secret,
     find_system_secrets=_find_credentials,
 )

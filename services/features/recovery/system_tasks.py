@@ -8,6 +8,6 @@ from swarmbus.kit.model.task_declarations import SystemTask
 
 
 class StateStoreTask(SystemTask, frozen=True, kw_only=True):
-    """An idle task, in which the leader runs restic for the cluster state and images."""
+    """The only task with the destination's credentials. It serves the other tasks, and runs the leader's requests."""
 
     KIND: ClassVar[str] = "state-store"

@@ -9,6 +9,7 @@ from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.status.backup_messages import reports_used_pause
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
+from swarmbus.kit.model.value import Value
 
 SAVE: Final = ("swarmctl", "volume", "save")
 FILL: Final = ("swarmctl", "volume", "fill")
@@ -27,6 +28,8 @@ RECOVERY_KEY: Final = "recovery-key"
 
 With this key, a repository's directory doesn't reveal its name, and reading a repository writes nothing, even a lock.
 """
+ACCESS: Final = "recovery-access"
+"""The file name of a ``ClusterAccess``, which takes the place of ``RECOVERY_KEY`` and the destination's credentials."""
 SKIP_UNCHANGED: Final = "SWARMBUS_BACKUP_SKIP_UNCHANGED"
 """The environment variable that, unless it is empty, makes a job upload unchanged data only once a day.
 
@@ -106,6 +109,14 @@ OVERRIDES_LABEL: Final = "swarmbus.backup-overrides"
 """Label on a cluster job that lists the settings that an admin has chosen, which the leader doesn't reset."""
 REPORTED_BACKUPS_MAX: Final = 100
 """Maximum number of backups that the cluster records for each volume. A repository can have more."""
+
+
+class ClusterAccess(Value, frozen=True, kw_only=True):
+    """A node's login at the state store, which serves the cluster's repositories on a loopback port of every node."""
+
+    node_id: str
+    token: str
+    port: int
 
 
 def select_job(flag: str, *, is_cluster: bool) -> tuple[str, ...]:

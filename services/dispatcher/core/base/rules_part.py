@@ -14,6 +14,7 @@ from swarmbus.dispatcher.core.base.label_permissions import LabelPermissions
 from swarmbus.dispatcher.core.base.stack_history import StackHistory
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.exec import Act
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, Object, Resource, Secret, Service, SpecVersion
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
@@ -63,6 +64,8 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns whether services are still to be restored, so that a stack without any must retain its history."""
     check_secret_change: Callable[[StoreView, Secret], None] = lambda view, secret: None
     """Raises a SwarmError if a secret must not be rotated or removed, even by an admin."""
+    adapt_secret_to_node: Callable[[StoreView, Secret, NodeId], Secret] = lambda view, secret, node_id: secret
+    """Returns the version of a secret that one node gets."""
     authorize_task_access: Callable[[SpecVersion, Act, User | None], bool] = lambda version, act, user: False
     """Returns True to allow an exec session, or False to apply the core's rules. It can deny even an admin."""
     find_system_secrets: Callable[[StoreView], Mapping[str, str]] = lambda view: {}

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.local_volumes.app_directories import get_app_role
 from swarmbus.dispatcher.core.local_volumes.assignments import list_pinned_volumes, list_required_volumes
 from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories, list_unpinned_sources
@@ -29,6 +30,7 @@ from swarmbus.dispatcher.core.permissions.image_logins import find_task_logins
 from swarmbus.dispatcher.core.permissions.operator_volumes import has_operator_registry, list_isolated_volumes
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
 from swarmbus.dispatcher.core.sessions.port_access import find_port_access
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId, ServiceId, TaskId, VolumeId
 from swarmbus.kit.model.liveness import is_task_active
@@ -209,7 +211,7 @@ class AssignmentsBuilder:
             tasks=tuple(tasks),
             removed_tasks=tuple(removed),
             specs=tuple(specs),
-            secrets=tuple(s for each in secrets if (s := view.secrets.get(SecretId(each))) is not None),
+            secrets=tuple(self._iter_secrets(view, secrets)),
             removed_secrets=removed_secrets,
             configs=tuple(c for each in configs if (c := view.configs.get(ConfigId(each))) is not None),
             removed_configs=removed_configs,
@@ -218,6 +220,12 @@ class AssignmentsBuilder:
             networks=tuple(n for each in networks if (n := view.networks.get(NetworkId(each))) is not None),
             removed_networks=removed_networks,
         )
+
+    def _iter_secrets(self, view: StoreView, ids: Iterable[str]) -> Iterator[Secret]:
+        for secret in filter(None, (view.secrets.get(SecretId(each)) for each in ids)):
+            for part in load_parts(RulesPart):
+                secret = part.adapt_secret_to_node(view, secret, self.node)
+            yield secret
 
     def _collect_volume_changes(self, view: StoreView) -> tuple[tuple[AssignedVolume, ...], tuple[VolumeId, ...]]:
         given: list[AssignedVolume] = []

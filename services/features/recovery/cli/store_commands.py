@@ -36,7 +36,22 @@ async def _write_blobs(_: Context, flags: argparse.Namespace) -> None:
     write_blobs(Path(flags.directory), sys.stdout.buffer)
 
 
+@declare_command(
+    "serve-repositories",
+    "serve the cluster's repositories to the tasks that may use them",
+    argument("port", type=int, metavar="PORT", help="port on 127.0.0.1 for requests from restic"),
+    needs_node=False,
+    is_internal=True,
+)
+async def _serve_repositories(_: Context, flags: argparse.Namespace) -> None:
+    from swarmbus.features.recovery.programs.access_server import AccessServer  # noqa: PLC0415 - only for this subcommand
+
+    with AccessServer(flags.port, Path.cwd(), os.environ) as server:
+        server.serve_forever()
+
+
 COMMANDS = (
+    _serve_repositories,
     _run_request,
     _write_blobs,
 )

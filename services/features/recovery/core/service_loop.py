@@ -12,14 +12,24 @@ from swarmbus.dispatcher.core.base.rules_part import get_system_task_rules
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, needs_new_version, next_spec_version
+from swarmbus.features.recovery.core.access import choose_store_port, has_access
 from swarmbus.features.recovery.core.settings import find_resource, find_settings, plan_jobs, read_destination
 from swarmbus.features.recovery.core.store_service import build_store_service, is_store_service
-from swarmbus.features.recovery.records import RECOVERY_KIND, SETTINGS_NAME, Mode, encode_record
+from swarmbus.features.recovery.records import (
+    ACCESS_SECRET,
+    ACCESS_SECRET_SPEC,
+    RECOVERY_KIND,
+    SETTINGS_NAME,
+    Mode,
+    encode_record,
+)
 from swarmbus.features.volume_backups.core.cluster_jobs import list_job_repositories
+from swarmbus.features.volume_backups.core.stores import has_active_manager
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import JobStatus, Resource, Service
+from swarmbus.kit.model.ids import SecretId, ServiceId
+from swarmbus.kit.model.objects import JobStatus, Resource, Secret, Service
+from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.model.specs import ServiceSpec, is_job
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -33,7 +43,7 @@ class BackupServiceLoop:
     """Both keys reconcile all services. ``_URGENT`` never waits, so that no job runs after backups are disabled."""
 
     name = "cluster backups"
-    tables = frozenset({Table.RESOURCE, Table.SERVICE, Table.LOCAL_VOLUME, Table.CONFIG, Table.SECRET})
+    tables = frozenset({Table.RESOURCE, Table.SERVICE, Table.LOCAL_VOLUME, Table.CONFIG, Table.SECRET, Table.NODE})
 
     def __init__(self, new_id: NewId) -> None:
         self._new_id = new_id
@@ -54,12 +64,16 @@ class BackupServiceLoop:
             return ()
         if isinstance(event.old, Service) and isinstance(event.new, Service) and event.old.spec == event.new.spec:
             return ()
-        return (_URGENT if isinstance(obj, Service) and event.old is None and _is_own(obj) else _ROUTINE,)
+        is_new = isinstance(obj, Service) and event.old is None and (_is_own(obj) or has_access(obj.spec.task))
+        return (_URGENT if is_new else _ROUTINE,)
 
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
         if _URGENT not in keys and now < self._next_pass_at:
             return ReconcilePlan(wakes={_ROUTINE: self._next_pass_at})
         self._next_pass_at = now + INTERVAL_S
+        if _needs_access_secret(view):
+            secret = Secret(id=SecretId(self._new_id()), spec=ACCESS_SECRET_SPEC)
+            return ReconcilePlan(steps=[AtomicWriteStep(key=_URGENT, puts=(secret,))], wakes={_URGENT: now})
         existing = {each.name: each for each in view.services.values() if _is_own(each)}
         steps = []
         for spec in list(_iter_wanted_specs(view, [each.spec for each in existing.values()])):
@@ -91,20 +105,34 @@ def _remove_applied_overrides(view: PlannerView) -> Iterator[AtomicWriteStep]:
         yield AtomicWriteStep(key=_ROUTINE, puts=(replace(resource, spec=spec),))
 
 
+def _needs_access_secret(view: PlannerView) -> bool:
+    """Return whether to stop giving tasks the credentials. That is final, so a node can't get them by claiming 0.5.0."""
+    is_missing = find_settings(view) is not None and view.find_secret_by_name(ACCESS_SECRET) is None
+    return is_missing and not any(map(is_outdated, view.nodes.values()))
+
+
 def _is_own(service: Service) -> bool:
     return is_cluster_job(service.spec) or is_store_service(service.spec)
 
 
 def _iter_wanted_specs(view: PlannerView, existing: Sequence[ServiceSpec]) -> Iterator[ServiceSpec]:
     settings = find_settings(view)
-    if settings is None or settings.mode in {Mode.DISABLED, Mode.RESTORED}:
+    if settings is None:
+        return
+    if settings.mode in {Mode.DISABLED, Mode.RESTORED} and not any(
+        has_access(each.spec.task) and not is_cluster_job(each.spec) for each in view.services.values()
+    ):
         return
     try:
         destination = read_destination(view, settings)
     except FailedPrecondition:  # The status reports the secret, and the services still have the versions that worked.
         yield from (each for each in existing if settings.mode is Mode.ENABLED or is_store_service(each))
         return
-    store, current = build_store_service(destination), next(filter(is_store_service, existing), None)
+    current = next(filter(is_store_service, existing), None)
+    # A manager's maintenance must not move the credentials to a worker.
+    is_on_manager = has_active_manager(view.nodes.values()) or bool(current and current.task.placement.constraints)
+    port = choose_store_port(view) if destination.access else 0
+    store = build_store_service(destination, port, is_on_manager=is_on_manager)
     if current is not None:
         task = replace(store.task, force_update=current.task.force_update)
         yield replace(store, annotations=current.annotations, task=task)

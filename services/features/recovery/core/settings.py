@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.recovery.messages import KitSecrets
 from swarmbus.features.recovery.records import (
+    ACCESS_SECRET,
     DATA_KEY_SECRET,
     MASTER_KEY_SECRET,
     RECOVERY_KIND,
@@ -21,7 +22,7 @@ from swarmbus.features.recovery.records import (
     derive_key_id,
 )
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination, list_wanted_jobs
-from swarmbus.features.volume_backups.records import RECOVERY_KEY
+from swarmbus.features.volume_backups.records import ACCESS, RECOVERY_KEY
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Resource, Secret
 from swarmbus.kit.model.specs import FileTarget, SecretReference, ServiceSpec
@@ -80,9 +81,18 @@ def build_destination(
         secret = find_secret(name)
         if secret is None:
             raise FailedPrecondition(f"the backups need secret {name}, which does not exist")
-        target = FileTarget(name=file, mode=0o400)
-        references.append(SecretReference(secret_id=secret.id, secret_name=secret.name, target=target))
-    return ClusterDestination(to=settings.format_location(cluster_id), secrets=tuple(references), image=settings.image)
+        references.append(_build_reference(secret, file))
+    access = find_secret(ACCESS_SECRET)
+    return ClusterDestination(
+        to=settings.format_location(cluster_id),
+        secrets=tuple(references),
+        image=settings.image,
+        access=None if access is None else _build_reference(access, ACCESS),
+    )
+
+
+def _build_reference(secret: Secret, file: str) -> SecretReference:
+    return SecretReference(secret_id=secret.id, secret_name=secret.name, target=FileTarget(name=file, mode=0o400))
 
 
 def read_kit_secrets(view: StoreView, names: Iterable[str]) -> KitSecrets:

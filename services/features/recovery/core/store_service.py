@@ -10,7 +10,16 @@ from typing import Final
 
 from swarmbus.features.recovery.system_tasks import StateStoreTask
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
+from swarmbus.features.volume_backups.core.stores import place_on_manager
+from swarmbus.kit.model.specs import (
+    Annotations,
+    ContainerSpec,
+    EndpointSpec,
+    IngressConfig,
+    PortConfig,
+    ServiceSpec,
+    TaskSpec,
+)
 from swarmbus.kit.model.stored_operations import StoredError
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.value import Value
@@ -19,22 +28,45 @@ from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 STORE_SERVICE: Final = "backup-state"
 RUN_REQUEST: Final = ("swarmctl", "backup", "run-request")
+SERVE: Final = ("swarmctl", "backup", "serve-repositories")
+GRANTS_FILE: Final = "grants.json"
+"""The file in the working directory of the task to which the leader writes every ``Grant``."""
+_PORT_NAME: Final = "repositories"
+LOOPBACK: Final = "127.0.0.1"
 READ_BLOBS: Final = ("swarmctl", "backup", "read-blobs")
 
 
-def build_store_service(destination: ClusterDestination) -> ServiceSpec:
-    """Return the state store's spec. The caller can change its name."""
-    container = ContainerSpec(
-        image=destination.image, command=IDLE_COMMAND, isolation="none", secrets=destination.secrets
-    )
+def build_store_service(destination: ClusterDestination, port: int = 0, *, is_on_manager: bool = False) -> ServiceSpec:
+    """Return the state store's spec. With a port, it serves the repositories. The caller can change its name."""
+    command = (*SERVE, f'{{{{.Task.Port "{_PORT_NAME}"}}}}') if port else IDLE_COMMAND
+    container = ContainerSpec(image=destination.image, command=command, isolation="none", secrets=destination.secrets)
+    ingress = IngressConfig(addresses=(LOOPBACK,))
+    ports = (PortConfig(name=_PORT_NAME, target_port=port, published_port=port, ingress=ingress),) if port else ()
     spec = ServiceSpec(
-        annotations=Annotations(name=STORE_SERVICE), task=TaskSpec(driver="process", container=container)
+        annotations=Annotations(name=STORE_SERVICE),
+        task=TaskSpec(driver="process", container=container),
+        endpoint=EndpointSpec(ports=ports),
     )
-    return declare_system_task(spec, StateStoreTask())
+    return declare_system_task(place_on_manager(spec) if is_on_manager else spec, StateStoreTask())
 
 
 def is_store_service(spec: ServiceSpec) -> bool:
     return isinstance(classify_system_task(spec), StateStoreTask)
+
+
+class Grant(Value, frozen=True, kw_only=True):
+    """A node's permission to read one repository, or without a name, those of all clusters at a destination."""
+
+    node_id: str
+    to: str
+    name: str = ""
+    can_append: bool = False
+    keep: tuple[str, ...] = ()
+    """The retention policy. The node can delete only the backups that it expires."""
+
+    def covers(self, where: str, name: str) -> bool:
+        parent, _, cluster_id = where.rpartition("/")
+        return (where, name) == (self.to, self.name) if self.name else parent == self.to and cluster_id.isalnum()
 
 
 class StoreRequest(Value, frozen=True, kw_only=True, tag=True):

@@ -12,6 +12,8 @@ from swarmbus.features.recovery.core.settings import build_destination
 from swarmbus.features.recovery.kit_file import Kit
 from swarmbus.features.recovery.messages import READ_KIT_SECRETS, KitSecrets, KitSecretsRequest
 from swarmbus.features.recovery.records import (
+    ACCESS_SECRET,
+    ACCESS_SECRET_SPEC,
     DATA_KEY_SECRET,
     MASTER_KEY_SECRET,
     RECOVERY_KIND_SPEC,
@@ -75,9 +77,14 @@ async def store_keys(context: Context, master_key: str) -> None:
     """Store both keys. Raises InvalidArgument if a service uses another secret that has the name of one."""
     for secret in await context.client.secrets.list():
         # A user can have created and mounted a secret with this name, and a rotation would deliver the key to its tasks.
-        is_key = secret.name.lower() in {MASTER_KEY_SECRET, DATA_KEY_SECRET} and secret.superseded_by is None
+        is_key = (
+            secret.name.lower() in {MASTER_KEY_SECRET, DATA_KEY_SECRET, ACCESS_SECRET} and secret.superseded_by is None
+        )
         if is_key and SYSTEM_SECRET_LABEL not in secret.spec.annotations.labels:
             await context.client.secrets.remove(secret.id)
+    if await fetch_settings(context) is None:  # Otherwise, the leader creates it once no node runs 0.5.0.
+        with suppress(AlreadyExists):
+            await context.client.secrets.create(ACCESS_SECRET_SPEC)
     await store_secrets(context, {MASTER_KEY_SECRET: master_key, DATA_KEY_SECRET: derive_data_key(master_key)})
 
 

@@ -16,6 +16,7 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, CHECK_DATABASES, HAS_DUMP
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.storage.volume_copies import CACHE, PREFLIGHT, VOLUME_PATH_VARIABLE
 
 if TYPE_CHECKING:
@@ -35,10 +36,10 @@ def _add_save_arguments(parser: CommandParser) -> None:
 
 
 async def _save_volume_backup(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.programs import restic, uploading  # noqa: PLC0415
+    from swarmbus.features.volume_backups.programs import uploading  # noqa: PLC0415
 
     keep = [f"--keep-{kind}={number}" for kind in _KINDS if (number := getattr(flags, f"keep_{kind}")) is not None]
-    repository = restic.ResticRepository(flags.volume, flags.where, flags.port, os.environ)
+    repository = _open_job_repository(flags)
     if flags.preflight:
         uploading.check_repository_usable(repository)
     else:
@@ -61,16 +62,25 @@ def _add_restore_arguments(parser: CommandParser) -> None:
 
 
 async def _restore_volume_from_backup(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.programs import restic, restoring  # noqa: PLC0415
+    from swarmbus.features.volume_backups.programs import restoring  # noqa: PLC0415
 
-    repository = restic.ResticRepository(flags.volume, flags.where, flags.port, os.environ)
     restoring.run_restore_task(
-        repository,
+        _open_job_repository(flags),
         context.clock.wall(),
         verify=flags.verify,
         read_all=flags.read_all,
         has_dump=flags.check_databases == HAS_DUMP,
     )
+
+
+def _open_job_repository(flags: argparse.Namespace) -> ResticRepository:
+    from swarmbus.features.volume_backups.programs import restic, uploading  # noqa: PLC0415
+
+    try:
+        return restic.ResticRepository(flags.volume, flags.where, flags.port, os.environ)
+    except SwarmError as error:
+        uploading.write_task_message(str(error))
+        raise
 
 
 @contextmanager

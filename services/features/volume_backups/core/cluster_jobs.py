@@ -1,6 +1,6 @@
 """Derives the cluster jobs, which copy every pinned volume to the one destination of the cluster. Does no I/O.
 
-A cluster job is an ordinary backup job with the key ``RECOVERY_KEY``. It exists in addition to the user's job, if the
+A cluster job is an ordinary backup job that uploads through the state store. It exists in addition to the user's job, if the
 volume has one. A feature that knows its volumes better claims them through ``ClusterBackupsPart``.
 
 Invariants:
@@ -86,9 +86,16 @@ class ClusterDestination(Value, frozen=True, kw_only=True):
     to: str
     """``DESTINATION/CLUSTER_ID``."""
     secrets: tuple[SecretReference, ...]
-    """The storage credentials, and the data key as the file ``RECOVERY_KEY``."""
+    """For the state store: the storage credentials, and the data key as the file ``RECOVERY_KEY``."""
     image: str
     """The runtime with restic."""
+    access: SecretReference | None = None
+    """The file ``ACCESS``. A cluster has it from when no node runs 0.5.0."""
+
+    @property
+    def task_secrets(self) -> tuple[SecretReference, ...]:
+        """The secrets of every task other than the state store."""
+        return (self.access,) if self.access else self.secrets
 
 
 class ItemCoverage(Value, frozen=True, kw_only=True):
@@ -139,7 +146,7 @@ def build_cluster_job(
         env=tuple(map("=".join, {SKIP_UNCHANGED: "{{.Service.ID}}", **env}.items())),
         labels={BACKGROUND_COPY_LABEL: "yes"},
         isolation="none",
-        secrets=destination.secrets,
+        secrets=destination.task_secrets,
     )
     spec = ServiceSpec(
         annotations=Annotations(name=next(_iter_job_names(key))),

@@ -12,7 +12,7 @@ Invariants:
 - Only accepted snapshots are treated as backups (``Repository.snapshots``). Snapshots from releases that don't use
   ``PENDING`` are treated as accepted.
 - A repository is created at a destination where one existed before only on request (``records.SKIP_UNCHANGED``).
-- With ``RECOVERY_KEY``, listing, verifying, and restoring write nothing to the destination, and ignore its locks.
+- At the cluster's destination, listing, verifying, and restoring write nothing to the destination, and ignore its locks.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ from swarmbus.features.volume_backups.core.branches import (
 )
 from swarmbus.features.volume_backups.core.listings import Listing
 from swarmbus.features.volume_backups.programs.bookmarks import BookmarkStore
+from swarmbus.features.volume_backups.programs.cluster_login import log_in
 from swarmbus.features.volume_backups.programs.restic_process import ResticProcess, parse_json_line
 from swarmbus.features.volume_backups.programs.unreadable_files import list_unreadable_files
 from swarmbus.features.volume_backups.spec.destinations import (
     BUCKET_HINT,
-    Destination,
     NodeDestination,
     S3Destination,
     SftpDestination,
@@ -66,6 +66,7 @@ from swarmbus.kit.runtime.host.local_address import LOOPBACK
 _CERTIFICATE_DIRECTORIES: Final = ("/etc/ssl/certs", "/etc/pki/tls/certs")
 SSH_KEY: Final = "SSH_KEY"
 KNOWN_HOSTS: Final = "SSH_KNOWN_HOSTS"
+_SSH_IDLE_S: Final = 60
 CHECK_SAMPLE_SIZE: Final = "5%"
 """Fraction of the stored data that the weekly integrity check reads."""
 STALL_S: Final = 30.0
@@ -87,6 +88,7 @@ _DAMAGED: Final = "swarmbus-damaged"
 """Tag of a marker snapshot that records a failed integrity check."""
 _PRUNING: Final = "swarmbus-pruning"
 """Tag of a marker snapshot that exists while a repository of the cluster is pruned."""
+_MARKER_SUFFIX: Final = ":markers"
 _MARKER_TIME: Final = "2000-01-01 00:00:00"
 """Marker snapshots get this old timestamp so that ``restic restore latest`` doesn't select them."""
 _INCOMPLETE_CODE: Final = 3
@@ -142,12 +144,16 @@ class ResticRepository:
         """
         self.name = self.directory_name = name
         self._secrets = Path(environment.get("SWARMBUS_SECRETS_DIR", "/nonexistent"))
-        self.is_cluster = (self._secrets / records.RECOVERY_KEY).exists()
+        self._login = log_in(self._secrets / records.ACCESS, where, name)
+        key_file = self._secrets / records.RECOVERY_KEY
+        self.is_cluster = self._login is not None or key_file.exists()
         """Whether the repository is at the cluster's destination."""
-        key_file = self._secrets / (records.RECOVERY_KEY if self.is_cluster else records.KEY)
-        if self.is_cluster and hides_name:
-            digest = hmac.digest(key_file.read_bytes().strip(), f"repository:{name}".encode(), "sha256")
-            self.directory_name = digest[:16].hex()
+        if self._login is not None:
+            self.directory_name = self._login.directory_name
+        elif not self.is_cluster:
+            key_file = self._secrets / records.KEY
+        elif hides_name:
+            self.directory_name = name_directory(key_file.read_text().strip(), name)
         self.own_tag = environment.get(records.RETENTION_TAG, "")
         self._extra_tags = environment.get(records.EXTRA_TAGS, "").split(",")
         self.series = find_tag_value(self._extra_tags, records.SERIES_TAG_PREFIX)
@@ -159,18 +165,19 @@ class ResticRepository:
         self._cache = Path(environment[volume_copies.CACHE])
         make_directory(self._cache)
         self._ssh_arguments: list[str] = []
-        self._environment = {
+        self.environment = {
             **environment,
             **{path.name: path.read_text().strip() for path in self._secrets.glob("*") if path.name.isupper()},
-            "RESTIC_PASSWORD_FILE": str(key_file),
+            "RESTIC_PASSWORD_FILE": "" if self._login else str(key_file),
+            "RESTIC_PASSWORD": self._login.token if self._login else "",
             "RESTIC_CACHE_DIR": str(self._cache),
             "RESTIC_PROGRESS_FPS": "1",
         }
         if runtime:
             # The host's ssh and CA certificates take precedence, because an admin may have configured them.
-            self._environment["PATH"] = f"{environment.get('PATH', os.defpath)}:{runtime}/bin"
+            self.environment["PATH"] = f"{environment.get('PATH', os.defpath)}:{runtime}/bin"
             if not any(any(Path(each).glob("*")) for each in _CERTIFICATE_DIRECTORIES):
-                self._environment.setdefault("SSL_CERT_FILE", f"{runtime}/ssl/cacert.pem")
+                self.environment.setdefault("SSL_CERT_FILE", f"{runtime}/ssl/cacert.pem")
         self._seen = self._cache / f"{self.directory_name}.repository"
         """A local file that stores the destination at which the repository was last opened, to detect a missing
         repository.
@@ -182,10 +189,10 @@ class ResticRepository:
         self._bucket_marker = self._cache / f"{self.destination_id}.bucket"
         self._is_bucket = False
         self._hint = ""
-        self._environment["RESTIC_REPOSITORY"] = self._build_repository_url(parse_destination(where), port)
+        self.destination = parse_destination(where)
+        self.environment["RESTIC_REPOSITORY"] = self._login.url if self._login else self._build_repository_url(port)
         self._check_record = self._cache / f"{self.directory_name}.check"
         self.upload_record = self._cache / f"{self.destination_id}.upload"
-        self._marker_host = f"{name}:markers"
         self._stall_s = stall_s
 
     @property
@@ -193,14 +200,15 @@ class ResticRepository:
         """Whether a new cluster job or a user's command has started this run, and it hasn't opened the repository."""
         return self._request not in {"", read_text_or_empty(self._request_file)}
 
-    def _build_repository_url(self, destination: Destination, port: int | None) -> str:
+    def _build_repository_url(self, port: int | None) -> str:
+        destination = self.destination
         if isinstance(destination, NodeDestination):
             password = (self._secrets / records.BACKUP_SERVER_SECRET).read_text().strip()
             return f"rest:http://{records.BACKUP_SERVER_USER}:{password}@{LOOPBACK}:{port}/{self.directory_name}/"
         if isinstance(destination, SftpDestination):
             self._ssh_arguments = self._build_ssh_arguments(destination)
         else:
-            destination = self._resolve_s3(destination)
+            self.destination = destination = self._resolve_s3(destination)
         return format_restic_repository(destination, self.directory_name)
 
     def _resolve_s3(self, destination: S3Destination) -> S3Destination:
@@ -208,7 +216,7 @@ class ResticRepository:
 
         The decision is final once the repository was opened, so that a DNS failure can't redirect a backup.
         """
-        bucket = read_as_bucket(self._where, self._environment)
+        bucket = read_as_bucket(self._where, self.environment)
         host = destination.server.partition("://")[2]
         if self.was_opened:
             self._is_bucket = self._bucket_marker.exists()
@@ -230,6 +238,11 @@ class ResticRepository:
         arguments = ["-o", "BatchMode=yes", "-o", f"UserKnownHostsFile={known[0]}"]
         arguments += ["-o", f"StrictHostKeyChecking={known[1]}", "-o", "ServerAliveInterval=30"]
         arguments += ["-o", f"ConnectTimeout={round(STALL_S)}"]
+        # Servers limit the rate and the number of logins, so a task's commands share one. A socket's path must be short.
+        directory = os.open(".", os.O_RDONLY)
+        weakref.finalize(self, os.close, directory)
+        arguments += ["-o", "ControlMaster=auto", "-o", f"ControlPersist={_SSH_IDLE_S}"]
+        arguments += ["-o", f"ControlPath={_format_descriptor_path(directory)}/.ssh-%C"]
         if (self._secrets / SSH_KEY).exists():
             arguments += ["-i", self._prepare_ssh_key(), "-o", "IdentitiesOnly=yes"]
         login = f"{destination.user}@{destination.host}" if destination.user else destination.host
@@ -253,19 +266,23 @@ class ResticRepository:
         values = [(path.name, path.read_bytes()) for path in sorted(self._secrets.glob("*")) if path.is_file()]
         return hashlib.sha256(msgspec.json.encode((values, self.own_tag, self._extra_tags))).hexdigest()
 
+    def build_ssh_command(self, *options: str) -> tuple[str, ...]:
+        """Return a command that speaks SFTP with the destination."""
+        return ("ssh", *options, *self._ssh_arguments)
+
     def _build_command(self, arguments: Sequence[str], *ssh_options: str) -> tuple[str, ...]:
         unlocked = ("--no-lock",) if self.is_cluster and arguments[0] in _READ_COMMANDS else ()
-        ssh = shlex.join(("ssh", *ssh_options, *self._ssh_arguments))
+        ssh = shlex.join(self.build_ssh_command(*ssh_options))
         options = ("-o", f"sftp.command={ssh}") if self._ssh_arguments else ()
         return (self._restic, *options, *unlocked, *arguments)
 
     def _start(self, arguments: Sequence[str], directory: Path | None = None) -> ResticProcess:
         if not self._ssh_arguments:
-            return ResticProcess(self._build_command(arguments), self._environment, directory)
+            return ResticProcess(self._build_command(arguments), self.environment, directory)
         # restic can exit before it has forwarded the reason that ssh failed, so ssh writes to a file in memory.
         log = os.fdopen(memfd_create("ssh-log"), errors="replace")
         command = self._build_command(arguments, "-E", _format_descriptor_path(log.fileno()))
-        return ResticProcess(command, self._environment, directory, log)
+        return ResticProcess(command, self.environment, directory, log)
 
     def run(self, *arguments: str, directory: Path | None = None) -> str:
         """Run restic and return its output; raises Unavailable or FailedPrecondition with the cause."""
@@ -279,7 +296,7 @@ class ResticRepository:
         """Run restic and yield its binary output; raises FailedPrecondition if restic fails."""
         command = self._build_command(arguments)
         with subprocess.Popen(
-            command, env=self._environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
+            command, env=self.environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE
         ) as process:
             assert process.stdout is not None, "stdout must be a pipe"
             yield process.stdout
@@ -324,6 +341,9 @@ class ResticRepository:
 
     def prune(self, *flags: str) -> None:
         """Delete the data that no snapshot uses; raises a SwarmError."""
+        if self._login is not None:
+            self._login.request_prune()
+            return
         if self.is_cluster and not self.list_all_snapshots().prune_markers:
             self._add_marker_snapshot(_PRUNING)
         self.run("prune", "-q", *flags)
@@ -423,22 +443,7 @@ class ResticRepository:
 
     def _parse_listing(self, process: ResticProcess) -> SnapshotListing:
         listed = msgspec.json.decode("".join(process.output), type=list[Snapshot] | None) or []
-        own = sorted((each for each in listed if each.hostname == self.name), key=lambda each: each.created_at)
-        markers = [(each.tags[0], each) for each in listed if each.hostname == self._marker_host and each.tags]
-        recorded = {tag: tuple(each.tags or ())[1:] for tag, each in markers}
-        for index, each in enumerate(own):
-            if added := recorded.get(_COMPLETE + each.id):
-                own[index] = msgspec.structs.replace(each, tags=(*(each.tags or ()), *added))
-        backups = [each for each in own if PENDING not in (each.tags or ()) or _COMPLETE + each.id in recorded]
-        in_use = {_DAMAGED, *(_COMPLETE + each.id for each in backups)}
-        unused = [each for tag, each in markers if tag.startswith(_COMPLETE) and tag not in in_use]
-        return SnapshotListing(
-            backups=backups,
-            leftovers=[*(each for each in own if _COMPLETE + each.id not in in_use), *unused],
-            damage_markers=[each for tag, each in markers if tag == _DAMAGED],
-            is_partial=any(_SKIPPED_SNAPSHOT.search(line) for line in process.errors),
-            prune_markers=tuple(each for tag, each in markers if tag == _PRUNING),
-        )
+        return group_snapshots(listed, self.name, is_partial=any(map(_SKIPPED_SNAPSHOT.search, process.errors)))
 
     def back_up(
         self,
@@ -497,7 +502,7 @@ class ResticRepository:
             self.run("forget", "-q", *(each.id for each in snapshots))
 
     def _add_marker_snapshot(self, tag: str) -> None:
-        options = ("--force", "--host", self._marker_host, "--tag", tag, "--time", _MARKER_TIME)
+        options = ("--force", "--host", self.name + _MARKER_SUFFIX, "--tag", tag, "--time", _MARKER_TIME)
         with TemporaryDirectory() as directory:
             Path(directory, "marker").touch()
             self.run("backup", "-q", *options, "marker", directory=Path(directory))
@@ -548,6 +553,30 @@ class ResticRepository:
                 self.delete_snapshots(self.list_all_snapshots().damage_markers)
         if process.code:
             raise DataLoss(f"the backup repository is damaged: {process.summarize_errors()}")
+
+
+def group_snapshots(listed: Sequence[Snapshot], name: str, *, is_partial: bool) -> SnapshotListing:
+    own = sorted((each for each in listed if each.hostname == name), key=lambda each: each.created_at)
+    markers = [(each.tags[0], each) for each in listed if each.hostname == name + _MARKER_SUFFIX and each.tags]
+    recorded = {tag: tuple(each.tags or ())[1:] for tag, each in markers}
+    for index, each in enumerate(own):
+        if added := recorded.get(_COMPLETE + each.id):
+            own[index] = msgspec.structs.replace(each, tags=(*(each.tags or ()), *added))
+    backups = [each for each in own if PENDING not in (each.tags or ()) or _COMPLETE + each.id in recorded]
+    in_use = {_DAMAGED, *(_COMPLETE + each.id for each in backups)}
+    unused = [each for tag, each in markers if tag.startswith(_COMPLETE) and tag not in in_use]
+    return SnapshotListing(
+        backups=backups,
+        leftovers=[*(each for each in own if _COMPLETE + each.id not in in_use), *unused],
+        damage_markers=[each for tag, each in markers if tag == _DAMAGED],
+        is_partial=is_partial,
+        prune_markers=tuple(each for tag, each in markers if tag == _PRUNING),
+    )
+
+
+def name_directory(data_key: str, name: str) -> str:
+    """Return the directory of one of the cluster's repositories, which doesn't reveal its name."""
+    return hmac.digest(data_key.encode(), f"repository:{name}".encode(), "sha256")[:16].hex()
 
 
 def _format_descriptor_path(descriptor: int) -> str:

@@ -41,7 +41,7 @@ _LOCK_AGE: Final = re.compile(r"lock was created at [\d :-]+\((?:(\d+)h)?(?:(\d+
 _MISSING: Final = re.compile(r"(unable to open config file|Stat\(<config/).*(does not exist|no such file)")
 _UNREACHABLE: Final = re.compile(
     r"dial tcp|connection (refused|reset|lost|closed|timed out)|broken pipe|i/o timeout|request timeout|no route to host"
-    r"|network is unreachable|unable to start the sftp session|ssh command exited|tls: |\": (unexpected )?EOF",
+    r"|network is unreachable|unable to start the sftp session|ssh command exited|\(502\)|tls: |\": (unexpected )?EOF",
     re.IGNORECASE,
 )
 _DENIED: Final = re.compile(r"\((401|403|502|503|504)\)|permission denied|access denied", re.IGNORECASE)

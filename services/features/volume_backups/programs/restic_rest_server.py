@@ -40,11 +40,11 @@ KINDS: Final = ("data", "index", "keys", "locks", "snapshots")
 FILE_BYTES_MAX: Final = 1 << 30
 """restic's pack files are about 16 MiB, but the index of a large repository can reach hundreds of MiB."""
 IDLE_S: Final = 120.0
-_LISTING_MEDIA_TYPE: Final = "application/vnd.x.restic.rest.v2"
-_PATH: Final = re.compile(r"/([A-Za-z0-9][A-Za-z0-9_.-]*)/(?:(config)|([a-z]+)/([0-9a-f]{64})?)?")
+LISTING_MEDIA_TYPE: Final = "application/vnd.x.restic.rest.v2"
+REQUEST_PATH: Final = re.compile(r"/([A-Za-z0-9][A-Za-z0-9_.-]*)/(?:(config)|([a-z]+)/([0-9a-f]{64})?)?")
 _TEMP_PREFIX: Final = ".arriving-"
 _NUMBERS: Final = count()
-_STATUS_BY_ERROR: Final = {
+STATUS_BY_ERROR: Final = {
     errno.ENOSPC: HTTPStatus.INSUFFICIENT_STORAGE,
     errno.EDQUOT: HTTPStatus.INSUFFICIENT_STORAGE,
     errno.EACCES: HTTPStatus.FORBIDDEN,
@@ -112,7 +112,7 @@ class _ResticRequestHandler(RangeRequestHandler):
                 # Discard the rest of the body. Otherwise, a client that is still sending sees a connection reset
                 # instead of the response.
                 pass
-            status = _STATUS_BY_ERROR.get(error.errno or 0, HTTPStatus.INTERNAL_SERVER_ERROR)
+            status = STATUS_BY_ERROR.get(error.errno or 0, HTTPStatus.INTERNAL_SERVER_ERROR)
             self.reply(status, reason="".join(each if " " <= each <= "~" else "?" for each in reason))
 
     do_POST = do_DELETE = do_GET  # noqa: N815
@@ -121,9 +121,9 @@ class _ResticRequestHandler(RangeRequestHandler):
         """Send a file, a byte range of it, or the names and sizes of all files of one kind."""
         if kind in KINDS and not name:
             found = list(_list_files(repository / kind, depth=int(kind == "data")))
-            self.reply(HTTPStatus.OK, dumps(found).encode(), {"Content-Type": _LISTING_MEDIA_TYPE})
+            self.reply(HTTPStatus.OK, dumps(found).encode(), {"Content-Type": LISTING_MEDIA_TYPE})
         else:
-            self._send_file(_repository_file_path(repository, kind, name))
+            self._send_file(locate_file(repository, kind, name))
 
     def _handle_post(self, repository: Path, kind: str, name: str) -> None:
         """Create a repository or store a file."""
@@ -144,7 +144,7 @@ class _ResticRequestHandler(RangeRequestHandler):
             self.reply(HTTPStatus.BAD_REQUEST)
             return
         try:
-            _repository_file_path(repository, kind, name).unlink()
+            locate_file(repository, kind, name).unlink()
         except FileNotFoundError:
             self.reply(HTTPStatus.NOT_FOUND)
         else:
@@ -157,7 +157,7 @@ class _ResticRequestHandler(RangeRequestHandler):
             self.close_connection = True  # Close the connection, because the rest of the request is left unread.
             self.reply(HTTPStatus.UNAUTHORIZED, headers={"WWW-Authenticate": "Basic"})
             return None
-        found = _PATH.fullmatch(self.path.partition("?")[0])
+        found = REQUEST_PATH.fullmatch(self.path.partition("?")[0])
         if found is None or (found[3] is not None and found[3] not in KINDS):
             self.close_connection = True
             self.reply(HTTPStatus.NOT_FOUND)
@@ -167,7 +167,7 @@ class _ResticRequestHandler(RangeRequestHandler):
     def _store_file(self, repository: Path, kind: str, name: str) -> None:
         """Receive a file, and respond once it is on disk."""
         size = self.headers.get("Content-Length", "")
-        target = _repository_file_path(repository, kind, name)
+        target = locate_file(repository, kind, name)
         if not size.isascii() or not size.isdigit() or int(size) > FILE_BYTES_MAX:
             self.close_connection = True
             self.reply(HTTPStatus.LENGTH_REQUIRED)
@@ -240,7 +240,7 @@ def _list_files(directory: Path, depth: int) -> Iterator[dict[str, str | int]]:
                     yield {"name": path.name, "size": status.st_size}
 
 
-def _repository_file_path(repository: Path, kind: str, name: str) -> Path:
+def locate_file(repository: Path, kind: str, name: str) -> Path:
     """Return a file's path, using the same layout as a local restic repository."""
     if kind == "data":
         return repository / kind / name[:2] / name

@@ -96,7 +96,9 @@ async def update_cluster_job(context: Context, job: Service, options: BackupOpti
 
 
 def get_source_repository(source: RecoverySource, name: str) -> jobs.BackupRepository:
-    return jobs.BackupRepository(name, (source.destination.to,), source.destination.secrets, source.destination.image)
+    return jobs.BackupRepository(
+        name, (source.destination.to,), source.destination.task_secrets, source.destination.image
+    )
 
 
 class SourceReader:
@@ -131,8 +133,9 @@ async def open_listings(
 ) -> AsyncIterator[SourceReader]:
     """Yield a reader of repositories. One task serves all sources, because they share their secrets."""
     first = sources[0].destination
-    spec = with_secrets(service_spec(f"list-backups-of-{noun}", command=("true",)), first.secrets)
-    async with open_temporary_task(context, jobs.with_image(spec, first.image), f"list the backups of {noun}") as run:
+    spec = with_secrets(service_spec(f"list-backups-of-{noun}", command=("true",)), first.task_secrets)
+    spec = await jobs.place_reader(context, jobs.with_image(spec, first.image))
+    async with open_temporary_task(context, spec, f"list the backups of {noun}") as run:
         yield SourceReader(run)
 
 

@@ -14,7 +14,9 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.client.build import service_spec
+from swarmbus.features.volume_backups.core.stores import has_active_manager, place_on_manager
 from swarmbus.features.volume_backups.records import (
+    ACCESS,
     BACKUP_SERVER_SECRET,
     FILL,
     JOB_TAG_PREFIX,
@@ -190,7 +192,7 @@ def apply_backup_options(
     current = {each.target.name: each for each in task.container.secrets}
     # Never replace the job's encryption key, because no other key can open its repository.
     files = current | {each.target.name: each for each in given if each.target.name != KEY or KEY not in current}
-    key_file = RECOVERY_KEY if RECOVERY_KEY in current else KEY
+    key_file = next((each for each in (ACCESS, RECOVERY_KEY) if each in current), KEY)
     needed = (*settings.secrets, key_file, *((BACKUP_SERVER_SECRET,) if len(where) > 1 else ()))
     container = replace(task.container, command=command, args=(), secrets=tuple(files[name] for name in needed))
     # A new destination may already contain snapshots. Limit the retention policy to the job's own snapshots until a
@@ -319,6 +321,12 @@ def build_restore_job_spec(
 def with_image(spec: ServiceSpec, image: str) -> ServiceSpec:
     """Return the spec of a job that takes restic from the runtime ``RESTIC_RUNTIME`` of an image."""
     return replace_container(spec, image=image)
+
+
+async def place_reader(context: Context, spec: ServiceSpec) -> ServiceSpec:
+    """Return the spec of a temporary task, which runs on a manager if it can read all of the cluster's repositories."""
+    is_cluster = any(each.target.name in {ACCESS, RECOVERY_KEY} for each in spec.task.container.secrets)
+    return place_on_manager(spec) if is_cluster and has_active_manager(await context.list_nodes()) else spec
 
 
 async def ensure_generated_secret(context: Context, name: str) -> tuple[Secret, bool]:

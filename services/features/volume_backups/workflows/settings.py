@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, KEY, RECOVERY_KEY
+from swarmbus.features.volume_backups.records import ACCESS, BACKUP_SERVER_SECRET, KEY, RECOVERY_KEY
 from swarmbus.features.volume_backups.spec.destinations import HINT, format_retention, parse_retention
 from swarmbus.features.volume_backups.spec.options import DEFAULT_RETENTION, BackupOptions, build_backup_schedule
 from swarmbus.features.volume_backups.system_tasks import Backup
@@ -48,7 +48,9 @@ def get_job_settings(spec: ServiceSpec) -> BackupJobSettings:
         before=copy.before,
         after=copy.after,
         secrets={
-            variable: name for variable, name in files if variable not in {KEY, RECOVERY_KEY, BACKUP_SERVER_SECRET}
+            variable: name
+            for variable, name in files
+            if variable not in {KEY, RECOVERY_KEY, ACCESS, BACKUP_SERVER_SECRET}
         },
     )
 

@@ -12,16 +12,14 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.storage.app_directories import (
     PERSISTENT_PATHS,
     list_declared_paths,
 )
 from swarmbus.kit.model.storage.local_volumes import is_directory_mount
-from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
 MOVE_LABEL: Final = "swarmbus.moves-files"
 """A container label with which 0.5.0 moved written files to that volume."""
@@ -47,12 +45,6 @@ def without_links(task: TaskSpec) -> TaskSpec:
     if entries and not list_declared_paths(env, PERSISTENT_PATHS):
         env = (f"{PERSISTENT_PATHS}={','.join(entries)}", *env)
     return replace(task, container=replace(container, command=command, mounts=mounts, env=env))
-
-
-def is_outdated(node: Node) -> bool:
-    """Return whether a node would give an application's task a private directory."""
-    capabilities = CAPABILITIES.read(node)
-    return is_node_up(node) and bool(capabilities) and NodeCapability.LOOPBACK_PORTS not in capabilities
 
 
 def check_nodes_are_upgraded(nodes: Iterable[Node], action: str) -> None:

@@ -16,7 +16,8 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_node_up, is_task_serving
 from swarmbus.kit.model.objects import Node, Task, get_spec_stack
-from swarmbus.kit.model.previous_release.linked_paths import check_nodes_are_upgraded, is_outdated
+from swarmbus.kit.model.previous_release.linked_paths import check_nodes_are_upgraded
+from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.storage import app_directories as model

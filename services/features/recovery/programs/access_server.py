@@ -1,0 +1,188 @@
+"""Serves the cluster's repositories with restic's REST protocol, to the nodes that the leader has granted them.
+
+This is the main process of the state store. ``volume_backups/programs/cluster_login.py`` is the client's side.
+"""
+
+from __future__ import annotations
+
+import errno
+import hmac
+import re
+import threading
+from base64 import b64decode
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import nullcontext
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from swarmbus.addons.loopback_server import LoopbackServer, RangeRequestHandler
+from swarmbus.features.recovery.core.store_service import GRANTS_FILE, Grant
+from swarmbus.features.recovery.programs.guarded_repository import GuardedRepository, Storage
+from swarmbus.features.recovery.records import derive_node_token
+from swarmbus.features.volume_backups.programs import restic_rest_server as rest
+from swarmbus.features.volume_backups.programs.cluster_login import LOG_IN, PRUNE
+from swarmbus.features.volume_backups.programs.restic import CLUSTER_MAINTENANCE_SIZE, ResticRepository, name_directory
+from swarmbus.features.volume_backups.records import RECOVERY_KEY
+from swarmbus.features.volume_backups.spec.destinations import S3Destination, SftpDestination
+from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.storage.volume_copies import CACHE
+from swarmbus.kit.runtime.clock import SystemClock
+
+FILE_BYTES_MAX: Final = 160 << 20
+"""restic's largest pack size, and a margin."""
+_SMALL_BYTES: Final = 1 << 20
+_TRANSFERS_MAX: Final = 4
+"""The number of large files that the server has in memory for each node."""
+_RANGE: Final = re.compile(r"bytes=(\d{1,20})-(\d{0,20})")
+_STATUS_BY_ERROR: Final = {**rest.STATUS_BY_ERROR, errno.ENOENT: HTTPStatus.NOT_FOUND}
+
+
+class _Login(NamedTuple):
+    grant: Grant
+    token: str
+    where: str
+    name: str
+
+
+class AccessServer(LoopbackServer):
+    def __init__(self, port: int, directory: Path, environment: Mapping[str, str]) -> None:
+        self.data_key = Path(environment["SWARMBUS_SECRETS_DIR"], RECOVERY_KEY).read_text().strip()
+        self.transfers = defaultdict[str, threading.Semaphore](lambda: threading.Semaphore(_TRANSFERS_MAX))
+        self._grants_file = directory / GRANTS_FILE
+        self._environment = {**environment, CACHE: str(directory / "cache")}
+        self._lock = threading.Lock()
+        self._storages: dict[str, tuple[Storage, ResticRepository]] = {}
+        """The repository owns the descriptors that the command of ssh names."""
+        self._repositories: dict[tuple[str, str], GuardedRepository] = {}
+        super().__init__(port, _Handler)
+
+    def server_close(self) -> None:
+        super().server_close()
+        for storage, _ in self._storages.values():
+            storage.close()
+
+    def authorize(self, header: str) -> _Login | None:
+        try:
+            node_id, _, password = b64decode(header.removeprefix("Basic ")).decode("ascii").partition(":")
+            token, *location = password.split(".")
+            where, name = (bytes.fromhex(each).decode() for each in location)
+            if not hmac.compare_digest(token, derive_node_token(self.data_key, node_id)):
+                return None
+            grants = msgspec.json.decode(self._grants_file.read_bytes(), type=list[Grant])
+        except ValueError, FileNotFoundError:
+            return None
+        own = [each for each in grants if each.node_id == node_id and each.covers(where, name)]
+        return _Login(max(own, key=lambda each: each.can_append), token, where, name) if own else None
+
+    def open_directly(self, where: str, name: str) -> ResticRepository:
+        return ResticRepository(name, where, None, self._environment)
+
+    def get_repository(self, where: str, name: str) -> GuardedRepository:
+        with self._lock:
+            if where not in self._storages:
+                direct = self.open_directly(where, name)
+                self._storages[where] = _open_storage(direct), direct
+            if (where, name) not in self._repositories:
+                storage, directory = self._storages[where][0], name_directory(self.data_key, name)
+                self._repositories[where, name] = GuardedRepository(storage, directory, name, self.data_key)
+            return self._repositories[where, name]
+
+
+def _open_storage(direct: ResticRepository) -> Storage:
+    """Load only the library that the destination needs."""
+    if isinstance(direct.destination, SftpDestination):
+        from swarmbus.features.recovery.programs.sftp_storage import SftpStorage  # noqa: PLC0415
+
+        return SftpStorage(direct.destination.path, direct.build_ssh_command(), direct.environment)
+    from swarmbus.features.recovery.programs.s3_storage import S3Storage  # noqa: PLC0415
+
+    assert isinstance(direct.destination, S3Destination), "a cluster's backups aren't on one of its nodes"
+    return S3Storage(direct.destination, direct.environment)
+
+
+class _Handler(RangeRequestHandler):
+    server: AccessServer
+    timeout = rest.IDLE_S
+    disable_nagle_algorithm = True
+
+    def do_GET(self) -> None:  # noqa: N802
+        login = self.server.authorize(self.headers.get("Authorization", ""))
+        size = self.headers.get("Content-Length", "0")
+        if login is None:
+            self._reject(HTTPStatus.UNAUTHORIZED, "this node may not use the repository")
+        elif not (size.isascii() and size.isdigit()) or int(size) > FILE_BYTES_MAX:
+            self._reject(HTTPStatus.FORBIDDEN, "the file is too large")
+        elif self.path == LOG_IN:
+            self.reply(HTTPStatus.OK, name_directory(self.server.data_key, login.name).encode())
+        elif self.command not in {"GET", "HEAD"} and not login.grant.can_append:
+            self._reject(HTTPStatus.FORBIDDEN, "this node may only read the repository")
+        elif self.path == PRUNE and self.command == "POST":
+            self._prune(login)
+        elif (found := rest.REQUEST_PATH.fullmatch(self.path.partition("?")[0])) and found[3] in {None, *rest.KINDS}:
+            kind, name = found[2] or found[3] or "", found[4] or ""
+            is_large = int(size) > _SMALL_BYTES or (kind == "data" and self.command == "GET")
+            with self.server.transfers[login.grant.node_id] if is_large else nullcontext():
+                self._serve_file(login, kind, name, self.rfile.read(int(size)), int(size))
+        else:
+            self._reject(HTTPStatus.NOT_FOUND, "no such file")
+
+    do_POST = do_DELETE = do_GET  # noqa: N815
+
+    def _serve_file(self, login: _Login, kind: str, name: str, content: bytes, size: int) -> None:
+        if len(content) != size:
+            raise ConnectionError("the request is incomplete")
+        try:
+            status, body, headers = self._run(login, kind, name, content)
+        except OSError as error:
+            self._reject(_STATUS_BY_ERROR.get(error.errno or 0, HTTPStatus.BAD_GATEWAY), error.strerror or str(error))
+        except ValueError as error:
+            self._reject(HTTPStatus.FORBIDDEN, str(error))  # restic would repeat a bad request.
+        else:
+            length = body if isinstance(body, int) else len(body)
+            self.respond(status, None, headers, length, () if isinstance(body, int) else (body,))
+
+    def _run(
+        self, login: _Login, kind: str, name: str, content: bytes
+    ) -> tuple[HTTPStatus, bytes | int, dict[str, str]]:
+        """Return the status, the body or only its size, and the headers."""
+        repository, is_file = self.server.get_repository(login.where, login.name), bool(name) or kind == "config"
+        body: bytes | int = b""
+        match self.command:
+            case "POST" if is_file:
+                repository.add(kind, name, content, login.token, SystemClock().wall())
+            case "POST" if not kind:
+                pass  # A storage creates its directories with their first files.
+            case "DELETE" if is_file:
+                repository.delete(kind, name, login.grant.keep)
+            case "HEAD" if is_file:
+                body = repository.measure(kind, name, login.token)
+            case "GET" if is_file and (found := _RANGE.fullmatch(self.headers.get("Range", ""))):
+                start = int(found[1])
+                body = repository.read(kind, name, login.token, start, int(found[2]) + 1 - start if found[2] else 0)
+                return HTTPStatus.PARTIAL_CONTENT, body, {"Content-Range": f"bytes {start}-{start + len(body) - 1}/*"}
+            case "GET" if is_file:
+                body = repository.read(kind, name, login.token)
+            case "GET" if kind:
+                files = repository.list_files(kind, login.token)
+                listing = [{"name": each, "size": size} for each, size in files.items()]
+                return HTTPStatus.OK, msgspec.json.encode(listing), {"Content-Type": rest.LISTING_MEDIA_TYPE}
+            case _:
+                raise ValueError("the request names no file")
+        return HTTPStatus.OK, body, {}
+
+    def _prune(self, login: _Login) -> None:
+        try:
+            self.server.open_directly(login.where, login.name).prune(f"--max-repack-size={CLUSTER_MAINTENANCE_SIZE}")
+        except SwarmError as error:
+            self._reject(HTTPStatus.BAD_GATEWAY, str(error))
+        else:
+            self.reply(HTTPStatus.OK)
+
+    def _reject(self, status: HTTPStatus, cause: str) -> None:
+        """restic prints only the status line. The connection ends, because the request may not have been read."""
+        reason = "".join(each if " " <= each <= "~" else " " for each in cause)
+        self.reply(status, cause.encode(errors="replace"), {"Connection": "close"}, reason)

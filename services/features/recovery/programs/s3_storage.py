@@ -1,0 +1,134 @@
+"""Stores files in S3, with the variables and the credentials that restic reads."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import ssl
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from io import BytesIO
+from typing import Final
+from urllib.parse import urlsplit
+from urllib.request import getproxies_environment, proxy_bypass_environment  # type: ignore[attr-defined]
+
+import urllib3
+from minio import Minio
+from minio.credentials import providers
+from minio.error import MinioException, S3Error, ServerError
+
+from swarmbus.features.volume_backups.spec.destinations import S3Destination
+
+_TIMEOUT: Final = urllib3.Timeout(connect=10, read=120)
+_CONNECTIONS: Final = 16
+_PART_BYTES: Final = 1 << 30
+"""Larger than any file, so that an upload is one request."""
+_ERRORS: Final = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT, 507: errno.ENOSPC}
+
+
+class _Client(Minio):
+    def _get_region(self, bucket_name: str | None = None) -> str:
+        """Like restic, don't need the permission to read a bucket's location. An error often names the region."""
+        try:
+            return super()._get_region(bucket_name)
+        except S3Error as error:
+            if bucket_name is None or error.code == "NoSuchBucket":
+                raise
+            found = re.search(r"<Region>([\w-]+)<", error.response.data.decode(errors="replace"))
+            region = found[1] if found else error.response.headers.get("x-amz-bucket-region", "us-east-1")
+            return self._region_map.setdefault(bucket_name, region)
+
+
+class S3Storage:
+    def __init__(self, destination: S3Destination, environment: Mapping[str, str]) -> None:
+        os.environ.update(environment)  # The providers of credentials and OpenSSL read only that.
+        server = urlsplit(destination.server)
+        self._bucket, _, prefix = destination.path.partition("/")
+        self._prefix = f"{prefix}/" if prefix else ""
+        with _translate_errors():
+            self._pool = _build_pool(server.scheme, server.netloc)
+            self._client = _Client(
+                server.netloc,
+                secure=server.scheme == "https",
+                region=environment.get("AWS_DEFAULT_REGION"),
+                http_client=self._pool,
+                credentials=_find_credentials(),
+            )
+
+    def list_files(self, directory: str) -> dict[str, int]:
+        with _translate_errors():
+            found = self._client.list_objects(self._bucket, f"{self._prefix}{directory}/", recursive=True)
+            return {str(each.object_name).rpartition("/")[2]: each.size or 0 for each in found if not each.is_dir}
+
+    def measure(self, path: str) -> int:
+        with _translate_errors():
+            return self._client.stat_object(self._bucket, self._prefix + path).size or 0
+
+    def read(self, path: str, start: int = 0, length: int = 0) -> bytes:
+        with _translate_errors():
+            return self._client.get_object(self._bucket, self._prefix + path, start, length).read()
+
+    def write(self, path: str, content: bytes) -> None:
+        with _translate_errors():
+            self._client.put_object(
+                self._bucket, self._prefix + path, BytesIO(content), len(content), part_size=_PART_BYTES
+            )
+
+    def delete(self, path: str) -> None:
+        with _translate_errors():
+            self._client.remove_object(self._bucket, self._prefix + path)
+
+    def close(self) -> None:
+        self._pool.clear()
+
+
+def _build_pool(scheme: str, host: str) -> urllib3.PoolManager:
+    context = ssl.create_default_context()
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # restic accepts the certificates that many guides generate.
+    for path in filter(None, os.environ.get("RESTIC_CACERT", "").split(",")):
+        context.load_verify_locations(path)
+    if path := os.environ.get("RESTIC_TLS_CLIENT_CERT", ""):
+        context.load_cert_chain(path)
+    # restic retries, but not at once, as a connection needs that the server has closed.
+    options = {"timeout": _TIMEOUT, "maxsize": _CONNECTIONS, "ssl_context": context, "retries": urllib3.Retry(1)}
+    proxy = getproxies_environment().get(scheme)
+    if proxy and not proxy_bypass_environment(host) and not host.startswith(("127.", "localhost")):
+        login = urllib3.make_headers(proxy_basic_auth=urllib3.util.parse_url(proxy).auth)
+        return urllib3.ProxyManager(proxy, proxy_headers=login, **options)  # type: ignore[arg-type]
+    return urllib3.PoolManager(**options)  # type: ignore[arg-type]
+
+
+def _find_credentials() -> providers.Provider:
+    own = providers.ChainedProvider(
+        [
+            providers.EnvAWSProvider(),
+            providers.EnvMinioProvider(),
+            providers.AWSConfigProvider(),
+            providers.IamAwsProvider(),
+        ]
+    )
+    role = {name.removeprefix("RESTIC_AWS_ASSUME_ROLE_"): value for name, value in os.environ.items()}
+    if "RESTIC_AWS_ASSUME_ROLE_ARN" not in os.environ:
+        return own
+    return providers.AssumeRoleProvider(
+        sts_endpoint=role.get("STS_ENDPOINT", "https://sts.amazonaws.com"),
+        access_key=own.retrieve().access_key,
+        secret_key=own.retrieve().secret_key,
+        region=role.get("REGION", "us-east-1"),
+        role_arn=role["ARN"],
+        role_session_name=role.get("SESSION_NAME", "swarmbus"),
+        external_id=role.get("EXTERNAL_ID"),
+    )
+
+
+@contextmanager
+def _translate_errors() -> Iterator[None]:
+    try:
+        yield
+    except S3Error as error:
+        raise OSError(_ERRORS.get(error.response.status, errno.EIO), error.message) from None
+    except ServerError as error:
+        raise OSError(_ERRORS.get(error.status_code, errno.EIO), str(error)) from None
+    except (MinioException, urllib3.exceptions.HTTPError, ValueError, SyntaxError, OSError) as error:
+        raise OSError(errno.EIO, str(getattr(error, "reason", error))) from None

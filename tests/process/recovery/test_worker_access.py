@@ -1,0 +1,43 @@
+"""A worker backs up and restores a volume without the destination's credentials or the data key."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.hosts.ports import free_port
+from tests.support.nodes.lost_cluster import MARKS, run
+from tests.support.nodes.swarm import Swarm
+from tests.support.nodes.timers import SHORT_CRASH_WATCH
+from tests.support.third_party.minio import CREDENTIALS, SECRETS, run_minio
+from tests.support.waiting import wait_until
+
+pytestmark = MARKS
+
+
+def test_worker_never_gets_the_credentials(tmp_path: Path) -> None:
+    with run_minio(tmp_path, f"127.0.0.1:{free_port()}") as bucket, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
+        manager = swarm.start("m1")
+        worker = swarm.join("w1", manager)
+        for name, value in CREDENTIALS.items():
+            (tmp_path / name).write_text(value)
+            run(manager, "secret", "create", name, str(tmp_path / name))
+        script = "echo rows > $SWARMBUS_VOLUME_DATA/table; exec sleep 100000"
+        placed = ("--constraint", "node.role==worker", "--mount", "type=volume,source=data,target=/data")
+        run(manager, "service", "create", "--name", "app", *placed, "--driver", "process", "--", "sh", "-c", script)
+        run(manager, "backup", "enable", bucket, "--kit", str(tmp_path / "kit"), *SECRETS)
+        with manager.client() as client:
+            mounted = {x.name: {each.secret_name for each in x.spec.task.container.secrets} for x in client.services.list()}
+        assert mounted["cluster-backup-data"] == {"swarmbus-recovery-access"}
+
+        run(manager, "volume", "restore", "data", "--as", "copy", "--node", "w1")
+        assert (worker.state_dir / "worker/volumes/copy/table").read_text() == "rows\n"
+        run(manager, "node", "update", "--availability", "pause", "m1")
+        run(manager, "volume", "backup", "data", "--to", "cluster")
+        assert "w1" not in run(manager, "service", "ps", "backup-state").stdout
+        run(manager, "node", "update", "--availability", "active", "m1")
+
+        run(manager, "backup", "disable")
+        wait_until(lambda: "backup-state" not in manager.swarmctl("service", "ls"), "the state store is removed")
+        run(manager, "volume", "restore", "data", "--from", "cluster", "--as", "later", "--node", "w1")
+        assert (worker.state_dir / "worker/volumes/later/table").read_text() == "rows\n"
+        wait_until(lambda: "backup-state" not in manager.swarmctl("service", "ls"), "the state store is removed again")
