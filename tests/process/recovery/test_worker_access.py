@@ -17,7 +17,7 @@ pytestmark = MARKS
 def test_worker_never_gets_the_credentials(tmp_path: Path) -> None:
     with run_minio(tmp_path, f"127.0.0.1:{free_port()}") as bucket, Swarm(tmp_path, timers=SHORT_CRASH_WATCH) as swarm:
         manager = swarm.start("m1")
-        worker = swarm.join("w1", manager)
+        worker = swarm.join("w1")
         for name, value in CREDENTIALS.items():
             (tmp_path / name).write_text(value)
             run(manager, "secret", "create", name, str(tmp_path / name))
@@ -26,7 +26,9 @@ def test_worker_never_gets_the_credentials(tmp_path: Path) -> None:
         run(manager, "service", "create", "--name", "app", *placed, "--driver", "process", "--", "sh", "-c", script)
         run(manager, "backup", "enable", bucket, "--kit", str(tmp_path / "kit"), *SECRETS)
         with manager.client() as client:
-            mounted = {x.name: {each.secret_name for each in x.spec.task.container.secrets} for x in client.services.list()}
+            mounted = {
+                x.name: {each.secret_name for each in x.spec.task.container.secrets} for x in client.services.list()
+            }
         assert mounted["cluster-backup-data"] == {"swarmbus-recovery-access"}
 
         run(manager, "volume", "restore", "data", "--as", "copy", "--node", "w1")

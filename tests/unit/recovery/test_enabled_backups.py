@@ -13,6 +13,7 @@ from swarmbus.dispatcher.core.control.secrets_configs import remove_secret_or_co
 from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.features.recovery import records
+from swarmbus.features.recovery.core.access import adapt_access_secret, plan_grants
 from swarmbus.features.recovery.core.settings import find_resource, get_status
 from swarmbus.features.recovery.core.status import CHANGE_DELAY_MAX_S, STATE_AGE_MAX_S, build_report, find_issues
 from swarmbus.features.recovery.core.store_service import is_store_service
@@ -122,7 +123,8 @@ def test_later_volume_gets_job_that_runs_immediately() -> None:
     for service in (*cluster.jobs, *cluster.stores):
         assert cluster.running(service.name)
         assert not find_service_errors(service.spec, None)
-        assert set(SECRETS.used_by(service.spec)) == {"s3-id", records.DATA_KEY_SECRET}, "no task gets the master key"
+        expected = {"s3-id", records.DATA_KEY_SECRET} if service in cluster.stores else {records.ACCESS_SECRET}
+        assert {each.secret_name for each in service.spec.task.container.secrets} == expected
     assert not any(each.as_of for each in cluster.report.items)
     cluster.finish_jobs()
     cluster.record_upload()
@@ -206,11 +208,32 @@ def test_change_that_is_not_uploaded_becomes_issue() -> None:
     assert "state is overdue" in next(find_issues(cluster.state, cluster.now + CHANGE_DELAY_MAX_S)).text
 
 
+def test_only_node_of_volume_is_granted_its_repository() -> None:
+    cluster = Cluster()
+    cluster.add_node("n2")
+    _, grants = plan_grants(cluster.state)
+    assert [(x.node_id, x.name, x.can_append) for x in grants] == [("n1", "data.node", True)]
+    secret = cluster.state.find_secret_by_name(records.ACCESS_SECRET)
+    assert len({adapt_access_secret(cluster.state, secret, each).spec.data for each in ("n1", "n2")}) == 2
+
+
+def test_jobs_keep_credentials_until_no_node_has_previous_release() -> None:
+    cluster = Cluster(None)
+    old = replace(a_node("old").description, engine=EngineDescription(plugins=(NodeCapability.OVERLAY,)))
+    cluster.add_node("old", description=old)
+    cluster.store(cluster.settings)
+    assert "s3-id" in SECRETS.used_by(cluster.jobs[0].spec)
+    for description in (cluster.state.nodes["n1"].description, old):  # A node can't get them back by lying.
+        cluster.write(build_update_op(replace(cluster.state.nodes["old"], description=description)))
+        cluster.advance_time(5)
+        assert "s3-id" not in SECRETS.used_by(cluster.jobs[0].spec)
+
+
 def test_rotated_credentials_are_used_and_outdate_kit() -> None:
     cluster = Cluster()
     cluster.write(*rotate_secret_or_config(cluster.state, SECRETS, "s3-id", b"new", "", "new", cluster.now)[0].ops)
     cluster.advance_time(20)
-    assert ["new" in SECRETS.used_by(each.spec) for each in (*cluster.jobs, *cluster.stores)] == [True, True]
+    assert ["new" in SECRETS.used_by(each.spec) for each in (*cluster.jobs, *cluster.stores)] == [False, True]
     assert [each.id for each in issues(cluster)] == ["cluster:kit"]
     assert cluster.report.gaps[0].kind == "kit"
 

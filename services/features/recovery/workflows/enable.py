@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from swarmbus.features.recovery.kit_file import Kit, find_existing_kit, format_kit, generate_master_key, write_kit
 from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackupReport
 from swarmbus.features.recovery.records import (
+    ACCESS_SECRET,
     DATA_KEY_SECRET,
     MASTER_KEY_SECRET,
     Mode,
@@ -232,7 +233,7 @@ async def _build_settings(context: Context, known: Settings | None, kit: Kit, se
 async def _remove_unused_keys(context: Context, key: str) -> None:
     with suppress(SwarmError):  # The first error matters more, and the next attempt replaces the keys.
         if await fetch_master_key(context) == key:
-            for name in (MASTER_KEY_SECRET, DATA_KEY_SECRET):
+            for name in (MASTER_KEY_SECRET, DATA_KEY_SECRET, ACCESS_SECRET):
                 await context.client.secrets.remove(name)
 
 
