@@ -33,10 +33,10 @@ def test_worker_never_gets_the_credentials(tmp_path: Path) -> None:
 
         run(manager, "volume", "restore", "data", "--as", "copy", "--node", "w1")
         assert (worker.state_dir / "worker/volumes/copy/table").read_text() == "rows\n"
-        run(manager, "node", "update", "--availability", "pause", "m1")
+        run(manager, "node", "drain", "m1")
+        run(manager, "service", "update", "--force", "backup-state")
         run(manager, "volume", "backup", "data", "--to", "cluster")
         assert "w1" not in run(manager, "service", "ps", "backup-state").stdout
-        run(manager, "node", "update", "--availability", "active", "m1")
 
         run(manager, "backup", "disable")
         wait_until(lambda: "backup-state" not in manager.swarmctl("service", "ls"), "the state store is removed")

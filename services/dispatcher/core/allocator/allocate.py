@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.allocator.address_leases import IpAddressLeases
 from swarmbus.dispatcher.core.allocator.app_ports import has_closed_port, has_domains, with_generated_port_limited
+from swarmbus.dispatcher.core.allocator.manager_placement import choose_manager
 from swarmbus.dispatcher.core.allocator.ports import AllocatedPorts, PortAllocator
 from swarmbus.dispatcher.core.local_volumes.affinity import is_pinning_setting_changed
 from swarmbus.dispatcher.core.local_volumes.autoscaled_hooks import scale_for_hooks
@@ -56,6 +57,7 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_text import format_reason
+from swarmbus.kit.model.workloads.manager_tasks import is_manager_task
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import get_task_spec
@@ -66,7 +68,7 @@ RETRY_S = 300.0
 
 RECHECK_S = 0.5
 """The recheck interval for tasks whose wait for a volume is expected to be brief."""
-VOLUME_MOVE_ASSIGNED_MESSAGE = "task assigned to the source node of a volume move"
+ASSIGNED_MESSAGE = "task assigned to the node that it requires"
 
 
 class Allocator:
@@ -196,7 +198,10 @@ class Allocator:
                     None, (_waiting_status_step(task, Reason(code=ReasonCode.WAITING, detail=detail), now),)
                 )
                 continue
-            placement = self._pinning.get_required_placement(view, service, task, now)
+            if is_manager_task(service.spec.task):
+                placement = choose_manager(view, task, service.spec.task)
+            else:
+                placement = self._pinning.get_required_placement(view, service, task, now)
             if placement.awaited is not None and (scaled := scale_for_hooks(view, placement.awaited, now)):
                 steps.append(AtomicWriteStep(key=service.id, puts=(scaled,)))
             if placement.waits_for:
@@ -210,9 +215,7 @@ class Allocator:
             networks = self._allocate_addresses(_get_task_network_ids(view, task), task.id, {})
             if networks is not None:
                 state, message = (
-                    (TaskState.ASSIGNED, VOLUME_MOVE_ASSIGNED_MESSAGE)
-                    if placement.is_assigned
-                    else (TaskState.PENDING, PENDING)
+                    (TaskState.ASSIGNED, ASSIGNED_MESSAGE) if placement.is_assigned else (TaskState.PENDING, PENDING)
                 )
                 fresh = with_task_state(task, state, now, message)
                 fresh = replace(fresh, networks=networks) if networks else fresh

@@ -28,7 +28,7 @@ from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protect
 from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import has_host_rejoined
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks
-from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task
+from swarmbus.dispatcher.core.tasks.lifecycle import outlasts_drain
 from swarmbus.kit.messages.diagnosis import DIRECTORY_UNREACHABLE
 from swarmbus.kit.messages.host_usage import DiskUsage
 from swarmbus.kit.messages.issues import Issue
@@ -249,7 +249,7 @@ def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, 
     name = f"node {node.name or node.id}"
     state = f"{format_node_state(node).lower()}, {node.spec.availability.value}"
     live = (t for t in view.tasks_of_node(node.id).values() if not t.status.state.terminal)
-    tasks = [task for task in live if not is_standalone_container_task(view, task)]
+    tasks = [task for task in live if not outlasts_drain(view, task)]
     if node.backed_up_at is not None and node.id != UNKNOWN_NODE and has_host_rejoined(view, node.id):
         remedy = suggest("its host has rejoined, and ", swarmctl("why"), " shows how to confirm each volume")
         yield Issue(about=name, state=state, waits_for="a decision on its volumes", **remedy.fields)

@@ -52,6 +52,7 @@ from swarmbus.kit.model.workloads.app_variables import (
 )
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
 from swarmbus.kit.model.workloads.leases import LEASE_LABEL, LEASE_SCOPE_LABEL, ROUTE_TO_LABEL
+from swarmbus.kit.model.workloads.manager_tasks import MANAGER_TASK_LABEL
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
@@ -177,6 +178,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     engine_names.NODE_LABEL: ADMINS_ONLY,
     engine_names.NETWORK_LABEL: ADMINS_ONLY,
     engine_names.NAME_LABEL: ADMINS_ONLY,
+    MANAGER_TASK_LABEL: ADMINS_ONLY,
     DECLARATION_LABEL: ADMINS_ONLY,
     BACKGROUND_COPY_LABEL: ADMINS_ONLY,
 }

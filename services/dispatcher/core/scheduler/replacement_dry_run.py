@@ -36,6 +36,7 @@ from swarmbus.dispatcher.core.scheduler.scheduling_pass import (
 )
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.workloads.manager_tasks import is_manager_task
 
 TRIES_MAX = 256
 """The maximum number of trial replacements per pass. The remaining tasks are tried in the next pass."""
@@ -51,6 +52,7 @@ class TaskReplacementDryRun:
         self._scheduler = scheduler
         self._view = view
         self._now = now
+        self._bypasses_scheduler = is_manager_task(service.spec.task)
         self._group = scheduler.get_task_group(view, (service.id, service.spec_version))
         self._improved = scheduler.fleet.improved
         self._available_rows = ~self._improved if scheduler.queue.has_blocked_groups else ALL
@@ -78,6 +80,8 @@ class TaskReplacementDryRun:
 
     def can_replace(self, slot: SlotKey, old: Sequence[Task]) -> bool:
         """Return whether a slot's new task fits after the old ones stop. If so, later trials include that placement."""
+        if self._bypasses_scheduler:
+            return True
         return not old or self._has_same_requirements(old) or self.can_schedule(slot, old)
 
     def can_schedule(self, slot: SlotKey, old: Sequence[Task]) -> bool:

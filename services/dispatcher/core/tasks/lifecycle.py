@@ -23,10 +23,11 @@ from swarmbus.kit.model.specs import (
     is_global,
     is_job,
 )
-from swarmbus.kit.model.states import EndpointMode, PublishMode, RestartCondition, TaskState
+from swarmbus.kit.model.states import EndpointMode, PublishMode, RestartCondition, Role, TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_shutdown_reason, get_status_reason
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
+from swarmbus.kit.model.workloads.manager_tasks import is_manager_task
 from swarmbus.kit.model.workloads.restarts import restart_delay as restart_delay
 from swarmbus.kit.model.workloads.scaling import IDLE_REASON as IDLE_REASON
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
@@ -57,6 +58,11 @@ def is_standalone_container_task(view: StoreView, task: Task) -> bool:
     """Return whether a task is only a placeholder for a user's standalone container."""
     template = get_task_spec(view, task)
     return template is not None and is_standalone(template.task)
+
+
+def outlasts_drain(view: StoreView, task: Task) -> bool:
+    template = get_task_spec(view, task)
+    return template is not None and (is_standalone(template.task) or is_manager_task(template.task))
 
 
 def is_endpoint_allocated(service: Service) -> bool:
@@ -104,7 +110,7 @@ def new_task(
     ready = is_endpoint_allocated(service) and not service.spec.depends_on and not template.networks
     if ready and not is_global(service.spec):
         ready = not any(find_local_volume_mounts(template))
-    ready = ready and template.copies is None
+    ready = ready and template.copies is None and not is_manager_task(template)
     status = TaskStatus(
         state=TaskState.PENDING if ready else TaskState.NEW, timestamp=now, message=PENDING if ready else CREATED
     )
@@ -296,10 +302,13 @@ def next_restart_attempt(policy: RestartPolicy, task: Task) -> int:
 def is_on_unusable_node(view: PlannerView, task: Task) -> bool:
     """Return whether a task must leave its node, because the node is down, drained, or removed.
 
-    A task that moves a volume off a drained node can stay there.
+    A task that moves a volume off a drained node can stay there, and so can a manager's own task.
     """
     if task.node_id is None or can_node_keep_tasks(node := view.nodes.get(task.node_id)):
         return False
     template = get_task_spec(view, task)
-    copied = None if template is None else template.task.copies
-    return not (is_node_up(node) and copied is not None and copied.moves_to)
+    if template is None or not is_node_up(node):
+        return True
+    if is_manager_task(template.task):
+        return node.spec.desired_role is not Role.MANAGER
+    return not (template.task.copies is not None and template.task.copies.moves_to)

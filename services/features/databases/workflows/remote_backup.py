@@ -160,7 +160,7 @@ async def probe_destination(context: Context, database: Database, existing: Data
     given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=True)
     where = await jobs.prepare_destination_args(context, remote.to, destination, given)
     source = jobs.BackupRepository(_name_repository(database.name), where, tuple(given))
-    spec = await _build_reader(context, Repository(remote.to, source, image), database.name)
+    spec = _build_reader(Repository(remote.to, source, image), database.name)
     try:
         await run_temporary_task(context, spec, (*records.PROBE, source.repository, *where), f"back up to {remote.to}")
     except FailedPrecondition as error:
@@ -469,7 +469,7 @@ async def open_repository(
 
 async def list_remote_copies(context: Context, repository: Repository, name: str) -> list[RemoteCopy]:
     """Return the snapshots in a repository, oldest first. ``name`` is that of the database that they are read for."""
-    spec, source = await _build_reader(context, repository, name), repository.source
+    spec, source = _build_reader(repository, name), repository.source
     command = (*records.LIST_SNAPSHOTS, source.repository, *source.where)
     output = await run_temporary_task(context, spec, command, f"read {repository.to}")
     return parse_snapshots(decode_output(output, list[Snapshot], spec.annotations.name))
@@ -502,9 +502,7 @@ async def open_manifests(
 ) -> AsyncIterator[Callable[[RemoteCopy], Awaitable[bytes]]]:
     """Yield a function that returns a snapshot's manifest, or no bytes if it has none. It raises FailedPrecondition."""
     location = (MANIFEST_FILE, repository.source.repository, *repository.source.where)
-    async with open_temporary_task(
-        context, await _build_reader(context, repository, name), f"read {repository.to}"
-    ) as run:
+    async with open_temporary_task(context, _build_reader(repository, name), f"read {repository.to}") as run:
 
         async def read(copy: RemoteCopy) -> bytes:
             try:
@@ -517,10 +515,10 @@ async def open_manifests(
         yield read
 
 
-async def _build_reader(context: Context, repository: Repository, name: str) -> ServiceSpec:
+def _build_reader(repository: Repository, name: str) -> ServiceSpec:
     spec = service_spec(system_services.build_service_name("list-backups", name), command=("true",))
     spec = system_services.with_secrets(spec, repository.source.given)
-    return await jobs.place_reader(context, jobs.with_image(spec, repository.image))
+    return jobs.place_reader(jobs.with_image(spec, repository.image))
 
 
 async def has_other_branch(context: Context, volume: str) -> bool:

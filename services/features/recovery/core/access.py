@@ -3,7 +3,7 @@
 Invariants:
 
 - A node may add to the repository of a volume that is pinned to it, and read one that it restores.
-- Only a node that could run the state store may read every repository.
+- Only a manager may read every repository.
 """
 
 from __future__ import annotations
@@ -64,12 +64,11 @@ def plan_grants(view: StoreView) -> tuple[TaskId, tuple[Grant, ...]] | None:
     task = next(filter(is_task_serving, view.tasks_of_service(store.id).values()), None)
     if task is None:
         return None
-    trusts_workers = not store.spec.task.placement.constraints
     services = (each for each in view.services.values() if has_access(each.spec.task))
-    return task.id, tuple(*_iter_grants(view, each, settings.to, trusts_workers=trusts_workers) for each in services)
+    return task.id, tuple(*_iter_grants(view, each, settings.to) for each in services)
 
 
-def _iter_grants(view: StoreView, service: Service, to: str, *, trusts_workers: bool) -> Iterator[Grant]:
+def _iter_grants(view: StoreView, service: Service, to: str) -> Iterator[Grant]:
     kind = classify_system_task(service.spec)
     if isinstance(kind, Backup):
         if (pinned := view.find_pinned_volume(kind.volume)) is not None:
@@ -83,5 +82,5 @@ def _iter_grants(view: StoreView, service: Service, to: str, *, trusts_workers: 
         if isinstance(kind, Restore):
             name, where = service.spec.task.container.command[-2:]
             yield Grant(node_id=node.id, to=where, name=name)
-        elif trusts_workers or node.role is Role.MANAGER:
+        elif node.role is Role.MANAGER:
             yield Grant(node_id=node.id, to=to.rstrip("/"))

@@ -24,7 +24,6 @@ from swarmbus.features.recovery.records import (
     encode_record,
 )
 from swarmbus.features.volume_backups.core.cluster_jobs import list_job_repositories
-from swarmbus.features.volume_backups.core.stores import has_active_manager
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import SecretId, ServiceId
@@ -129,10 +128,7 @@ def _iter_wanted_specs(view: PlannerView, existing: Sequence[ServiceSpec]) -> It
         yield from (each for each in existing if settings.mode is Mode.ENABLED or is_store_service(each))
         return
     current = next(filter(is_store_service, existing), None)
-    # A manager's maintenance must not move the credentials to a worker.
-    is_on_manager = has_active_manager(view.nodes.values()) or bool(current and current.task.placement.constraints)
-    port = choose_store_port(view) if destination.access else 0
-    store = build_store_service(destination, port, is_on_manager=is_on_manager)
+    store = build_store_service(destination, choose_store_port(view) if destination.access else 0)
     if current is not None:
         task = replace(store.task, force_update=current.task.force_update)
         yield replace(store, annotations=current.annotations, task=task)

@@ -1,7 +1,7 @@
 """Defines the state store: its service, and the requests that the leader runs in its task.
 
 A request is the input of ``RUN_REQUEST``, and a ``StoreReply`` is its output. Both are msgpack, so that a truncated one
-is invalid. The task can run on a worker, so the leader trusts only the signed and encrypted parts of a reply.
+is invalid. The storage may be hostile, so the leader trusts only the signed and encrypted parts of a reply.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from typing import Final
 
 from swarmbus.features.recovery.system_tasks import StateStoreTask
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
-from swarmbus.features.volume_backups.core.stores import place_on_manager
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -23,6 +22,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stored_operations import StoredError
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.manager_tasks import place_on_manager
 from swarmbus.kit.model.workloads.one_off_tasks import IDLE_COMMAND
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
@@ -36,8 +36,8 @@ LOOPBACK: Final = "127.0.0.1"
 READ_BLOBS: Final = ("swarmctl", "backup", "read-blobs")
 
 
-def build_store_service(destination: ClusterDestination, port: int = 0, *, is_on_manager: bool = False) -> ServiceSpec:
-    """Return the state store's spec. With a port, it serves the repositories. The caller can change its name."""
+def build_store_service(destination: ClusterDestination, port: int = 0) -> ServiceSpec:
+    """Return the state store's spec. With a port, it serves the repositories from a manager. The caller can change its name."""
     command = (*SERVE, f'{{{{.Task.Port "{_PORT_NAME}"}}}}') if port else IDLE_COMMAND
     container = ContainerSpec(image=destination.image, command=command, isolation="none", secrets=destination.secrets)
     ingress = IngressConfig(addresses=(LOOPBACK,))
@@ -47,7 +47,7 @@ def build_store_service(destination: ClusterDestination, port: int = 0, *, is_on
         task=TaskSpec(driver="process", container=container),
         endpoint=EndpointSpec(ports=ports),
     )
-    return declare_system_task(place_on_manager(spec) if is_on_manager else spec, StateStoreTask())
+    return declare_system_task(place_on_manager(spec) if port else spec, StateStoreTask())
 
 
 def is_store_service(spec: ServiceSpec) -> bool:

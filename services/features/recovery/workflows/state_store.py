@@ -29,7 +29,6 @@ from swarmbus.features.recovery.core.catalog import (
 )
 from swarmbus.features.recovery.workflows.settings import fetch_master_key
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
-from swarmbus.features.volume_backups.workflows.jobs import place_reader
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.control import Filters
@@ -42,6 +41,7 @@ from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.text import describe_program_failure
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.manager_tasks import place_on_manager
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.cluster_backup.file import SALT_BYTES, decrypt_backup, encrypt_backup
@@ -109,7 +109,7 @@ async def probe(context: Context, destination: ClusterDestination) -> tuple[str,
     spec = store.build_store_service(destination)
     task = replace(spec.task, container=replace(spec.task.container, labels={}))
     spec = replace(spec, annotations=Annotations(name="list-backups-probe"), task=task)
-    async with start_temporary_task(context, await place_reader(context, spec), "test the destination") as task_id:
+    async with start_temporary_task(context, place_on_manager(spec), "test the destination") as task_id:
         reply = await _run_in_task(context, task_id, store.Probe(to=destination.to))
     return tuple(sorted({x.cluster_id for x in map(decode_unverified_entry, reply.records.values()) if x is not None}))
 

@@ -5,17 +5,15 @@ A backup store is a service that stores volume backups in a directory on one nod
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format_node_reference
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Node, Service
-from swarmbus.kit.model.spec_edits import replace_task
-from swarmbus.kit.model.specs import Placement, ServiceSpec
-from swarmbus.kit.model.states import Availability, NodeState, Role
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.states import Availability, NodeState
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task, list_node_bound_volumes
 from swarmbus.kit.state.view import StoreView
@@ -131,11 +129,3 @@ def get_backup_store(service: Service) -> BackupStore:
     store = classify_system_task(service.spec)
     assert isinstance(store, BackupStore), "the rules are selected by kind"
     return store
-
-
-def has_active_manager(nodes: Iterable[Node]) -> bool:
-    return any(each.role is Role.MANAGER and each.spec.availability is Availability.ACTIVE for each in nodes)
-
-
-def place_on_manager(spec: ServiceSpec) -> ServiceSpec:
-    return replace_task(spec, placement=Placement(constraints=("node.role==manager",)))

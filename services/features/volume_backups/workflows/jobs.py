@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.client.build import service_spec
-from swarmbus.features.volume_backups.core.stores import has_active_manager, place_on_manager
 from swarmbus.features.volume_backups.records import (
     ACCESS,
     BACKUP_SERVER_SECRET,
@@ -75,6 +74,7 @@ from swarmbus.kit.model.storage.local_volumes import (
 )
 from swarmbus.kit.model.syntax.wildcards import extract_slot_number
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
+from swarmbus.kit.model.workloads.manager_tasks import place_on_manager
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
@@ -323,10 +323,10 @@ def with_image(spec: ServiceSpec, image: str) -> ServiceSpec:
     return replace_container(spec, image=image)
 
 
-async def place_reader(context: Context, spec: ServiceSpec) -> ServiceSpec:
+def place_reader(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec of a temporary task, which runs on a manager if it can read all of the cluster's repositories."""
     is_cluster = any(each.target.name in {ACCESS, RECOVERY_KEY} for each in spec.task.container.secrets)
-    return place_on_manager(spec) if is_cluster and has_active_manager(await context.list_nodes()) else spec
+    return place_on_manager(spec) if is_cluster else spec
 
 
 async def ensure_generated_secret(context: Context, name: str) -> tuple[Secret, bool]:
