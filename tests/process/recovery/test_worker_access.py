@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.hosts.ports import free_port
-from tests.support.nodes.lost_cluster import MARKS, run
+from tests.support.hosts.ssh_machine import MISSING, SshMachine
+from tests.support.nodes.lost_cluster import MARKS, Shop, run
 from tests.support.nodes.swarm import Swarm
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.third_party.minio import CREDENTIALS, SECRETS, run_minio
@@ -43,3 +46,21 @@ def test_worker_never_gets_the_credentials(tmp_path: Path) -> None:
         run(manager, "volume", "restore", "data", "--from", "cluster", "--as", "later", "--node", "w1")
         assert (worker.state_dir / "worker/volumes/later/table").read_text() == "rows\n"
         wait_until(lambda: "backup-state" not in manager.swarmctl("service", "ls"), "the state store is removed again")
+
+
+@pytest.mark.skipif(bool(MISSING), reason=MISSING)
+def test_backups_and_recovery_share_ssh_connections(tmp_path: Path) -> None:
+    shop, names = Shop(tmp_path), [f"data{number}" for number in range(12)]
+    with SshMachine(tmp_path / "nas", "nas") as nas:
+        with shop.start_node("lost") as node:
+            node.swarmctl("secret", "create", "key", str(nas.directory / "user"))
+            mounts = (f"--mount=type=volume,source={each},target=/{each}" for each in names)
+            script = f"for each in {' '.join(names)}; do echo $each > /$each/file; done; exec sleep 100000"
+            options = ("--driver=process", "--isolation=sandbox", *mounts)
+            run(node, "service", "create", "--name", "app", *options, "--", "sh", "-c", script)
+            to = f"sftp://root@127.0.0.1:{nas.port}{tmp_path}/backups"
+            run(node, "backup", "enable", to, "--kit", shop.kit, "--backup-secret", "SSH_KEY=key")
+        assert (logins := nas.count_logins()) <= 3, "`ufw limit` rejects the sixth in 30 seconds"
+        with shop.start_node("new") as node:
+            run(node, "backup", "recover", shop.kit)
+        assert nas.count_logins() <= logins + 3
