@@ -18,7 +18,7 @@ from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.kit.runtime.host import apparmor
 from swarmbus.kit.wire.codec import prepare_type
 from swarmbus.operations.provision import remote_install, remote_python
-from swarmbus.operations.ssh import command
+from swarmbus.operations.ssh import command, sharing
 from swarmbus.operations.ssh.addresses import SSH
 
 _TERMINAL = threading.Lock()
@@ -118,12 +118,16 @@ class RemoteHost:
         failure = Unavailable(f"{'lost the connection to' if has_started else 'cannot connect to'} {self}: {reason}")
         for hint in command.suggest_login_fixes(self.target, reason):
             failure.add_note(hint)
+        if sharing.REFUSED in reason:
+            failure.add_note(sharing.RATE_LIMIT_HINT)
         raise failure
 
     def _run(self, build_command: Callable[..., list[str]], data: bytes) -> subprocess.CompletedProcess[bytes]:
         """Run a command. If the login needs a prompt and there is a terminal, try again and let ssh prompt."""
 
         def run() -> subprocess.CompletedProcess[bytes]:
+            if errors := command.log_in(self.target, may_prompt=self._may_prompt):
+                return subprocess.CompletedProcess((), command.SSH_FAILED, b"", errors.encode())
             argv = build_command(may_prompt=self._may_prompt)
             return subprocess.run(argv, input=data, capture_output=True, check=False)
 

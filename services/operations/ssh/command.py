@@ -19,6 +19,7 @@ from pathlib import Path
 from types import ModuleType
 
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.operations.ssh import sharing
 from swarmbus.operations.ssh.addresses import ssh_target_args
 
 MARKER = b"swarmbus-script-output-follows\n"
@@ -26,6 +27,8 @@ SSH_FAILED = 255
 """The exit code of ssh if the connection fails."""
 CONNECT_TIMEOUT_S = 10
 """Applies unless the user's configuration sets ``ConnectTimeout``."""
+LOGIN_TIMEOUT_S = 20.0
+"""The time for authentication and login scripts, in addition to the connection timeout. A prompt has no time limit."""
 KEEPALIVE_S = 5
 """The interval between keepalive messages. ssh exits after four intervals without a response."""
 PYTHON_MIN = (3, 15)
@@ -46,6 +49,34 @@ _PROMPT_ERRORS = {
     "Permission denied (": "check that `{ssh}` logs in without a prompt: use ssh-copy-id or ssh-add",
 }
 """The errors that a prompt may resolve, with the hints for when there is no terminal."""
+
+
+def log_in(target: str, *, may_prompt: bool, keepalive_s: int = KEEPALIVE_S, is_detached: bool = False) -> str:
+    """Open the connection that the commands for a target share, unless it is open. Return ssh's errors if that fails.
+
+    Call this before building a command. With ``is_detached``, not even a jump host can prompt on the terminal.
+    """
+    if not target or "controlmaster" not in read_ssh_config(target) or _has_own_master(target):
+        return ""
+    arguments = (*_build_options(target, may_prompt=may_prompt, keepalive_s=keepalive_s), *ssh_target_args(target))
+    timeout_s = get_connect_timeout_s(target) + LOGIN_TIMEOUT_S if is_detached else None
+    return sharing.connect(_identify_login(target), arguments, timeout_s, is_detached=is_detached)
+
+
+def _has_own_master(target: str) -> bool:
+    """Return whether the user's configuration shares a connection that lasts, which can save a second factor."""
+    config = read_ssh_config(target)
+    if "controlpath" not in config:
+        return False
+    if config["controlmaster"] in {"auto", "autoask"} and config.get("controlpersist", "no") != "no":
+        return True
+    check = ("ssh", "-O", "check", *ssh_target_args(target))
+    return not subprocess.run(check, stdin=subprocess.DEVNULL, capture_output=True, check=False).returncode
+
+
+def _identify_login(target: str) -> frozenset[tuple[str, str]]:
+    """Return a key that is equal for all spellings of a login, such as an alias and its address."""
+    return frozenset(each for each in read_ssh_config(target).items() if each[0] != "host")
 
 
 def build_script_command(
@@ -84,13 +115,19 @@ def _build_ssh_command(
     target: str, shell_command: str, first_options: Sequence[str], *, may_prompt: bool, keepalive_s: int
 ) -> list[str]:
     """Return an ssh command. ``first_options`` take precedence, because ssh uses the first value of each option."""
+    options = _build_options(target, may_prompt=may_prompt, keepalive_s=keepalive_s)
+    options += sharing.get_options(_identify_login(target))
+    return ["ssh", "-T", *first_options, *options, *ssh_target_args(target), f"sh -c '{shell_command}'"]
+
+
+def _build_options(target: str, *, may_prompt: bool, keepalive_s: int) -> list[str]:
     # Override only options that this ssh lists, because an older ssh rejects the others.
     options = [f"-o{name}={value}" for name, value in _OVERRIDES.items() if name in read_ssh_config(target)]
     options += [f"-oConnectTimeout={get_connect_timeout_s(target)}", "-oServerAliveCountMax=3"]
     options += [f"-oServerAliveInterval={keepalive_s}"]
     if not may_prompt:
         options += ["-oBatchMode=yes"]
-    return ["ssh", "-T", *first_options, *options, *ssh_target_args(target), f"sh -c '{shell_command}'"]
+    return options
 
 
 def build_script_input(script: bytes, without_sudo_if_writable: str = "") -> bytes:

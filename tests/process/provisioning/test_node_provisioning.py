@@ -109,6 +109,7 @@ def test_init_bootstraps_cluster_on_bare_host_and_adds_context(tmp_path: Path, u
         assert listed.stdout == done.stdout, listed.stderr
         again = swarmctl("init", "m1", "--name", "home")
         assert (again.returncode, again.stdout) == (CommandExitCode.OK, done.stdout), again.stderr
+        assert machine.count_logins() == 3, "each command logs in once, because firewalls limit connections"
         other = swarmctl("init", "m2", "--name", "home")
         assert other.returncode == CommandExitCode.USAGE
         assert "context home already refers to another cluster, at ssh://m1" in other.stderr

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -21,12 +21,14 @@ from swarmbus.operations.provision.remote_host import RemoteHost
 from swarmbus.operations.ssh.addresses import NodeLogin
 from swarmbus.operations.ssh.command import read_ssh_config
 from swarmbus.operations.ssh.link import SshLink
+from swarmbus.operations.ssh.sharing import share_connections
 from swarmbus.operations.ssh.tunnel import open_tunnel
 from tests.support.fakes.control_server import ServedSocket
+from tests.support.hosts.ports import free_port
 from tests.support.hosts.ssh_machine import MISSING, SshMachine
 from tests.support.nodes.swarm import SWARMCTL, clean_environment
 from tests.support.running import run_async
-from tests.support.waiting import scaled
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = [
     pytest.mark.skipif(MISSING != "" or not shutil.which("sudo"), reason=MISSING or "needs sudo"),
@@ -97,7 +99,8 @@ def host(shared_host: Host, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> 
     files = [*map(machine.path, ("/run/key", "/run/passwd", "/etc/sudoers.d/user")), machine.directory / "config"]
     before = {file: file.read_text() for file in files}
     read_ssh_config.cache_clear()
-    yield shared_host
+    with share_connections():
+        yield shared_host
     for file, text in before.items():
         file.write_text(text)
     for each in machine.path("/run/home").iterdir():
@@ -192,6 +195,31 @@ def test_ssh_login_works_through_control_master_and_leaves_it_running(host: Host
         host.assert_usable()
     finally:
         subprocess.run(("ssh", "-O", "exit", "m1"), check=True, capture_output=True)
+
+
+def test_shared_connection_is_removed_when_command_is_killed(host: Host) -> None:
+    script = (
+        "from swarmbus.operations.ssh import command, sharing\n"
+        "with sharing.share_connections(): command.log_in('m1', may_prompt=False); "
+        "argv = command.build_script_command('m1', b''); print(argv[argv.index('-S') + 1], flush=True); input()"
+    )
+    environment, pipe = clean_environment(), subprocess.PIPE
+    with subprocess.Popen((sys.executable, "-c", script), env=environment, stdin=pipe, stdout=pipe) as process:
+        assert process.stdout is not None
+        path = Path(process.stdout.readline().decode().strip())
+        assert path.is_socket()
+        process.kill()
+    wait_until(lambda: not path.parent.exists(), "ssh has exited, and its directory is removed")
+
+
+def test_refused_connection_names_rate_limit_and_is_not_retried_immediately(host: Host) -> None:
+    host.configure_client(f"Port {(port := free_port())}", "ConnectTimeout 1")
+    with ExitStack() as stack:
+        for action in (host.inspect, host.list_nodes):
+            with pytest.raises(SwarmError, match="Connection refused") as failure:
+                action()
+            assert "ufw limit ssh" in failure.value.__notes__[-1]
+            stack.enter_context(socket.create_server(("127.0.0.1", port), reuse_port=True))
 
 
 def test_ssh_login_error_includes_output_of_forced_command(host: Host) -> None:

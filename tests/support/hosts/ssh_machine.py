@@ -179,6 +179,9 @@ class SshMachine:
         assert bool(done.returncode) == fails, done.stderr
         return done.stdout + done.stderr
 
+    def count_logins(self) -> int:
+        return (self.directory / "log").read_text().count("Accepted publickey")
+
     def path(self, path: str) -> Path:
         """Return a path through which the test can access a file of the host."""
         return Path(f"/proc/{self._process.pid}/root{path}")
