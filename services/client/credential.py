@@ -14,9 +14,9 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ClusterId
 from swarmbus.kit.model.objects import ManagerPeer, Node
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.text import decode_bytes
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.files import write_atomic
-from swarmbus.kit.runtime.text_files import decode_bytes
 
 
 class Credential(Value, frozen=True, kw_only=True, tag_field="type", tag="swarmbus-credential"):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.cluster_specs import ExternalCa
-from swarmbus.kit.runtime.text_files import decode_bytes, read_file
+from swarmbus.kit.model.text import decode_bytes
+from swarmbus.kit.runtime.text_files import read_file
 
 PATH = "external_ca"
 FORM = "protocol=cfssl,url=https://HOST:PORT/api/v1/cfssl/sign,cacert=FILE"

@@ -34,8 +34,9 @@ from swarmbus.kit.model import parsing
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.paused_activities import Activity, with_resumed
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.text import decode_bytes
 from swarmbus.kit.model.validation.validate import validate_cluster_spec
-from swarmbus.kit.runtime.text_files import decode_bytes, read_file
+from swarmbus.kit.runtime.text_files import read_file
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.flags.log_driver import changed_log_driver
 

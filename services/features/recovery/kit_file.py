@@ -1,8 +1,8 @@
 """The recovery kit: a short text with a backup destination, its credentials, and the master key.
 
 The text is ``SWARMBUS RECOVERY KIT VERSION:BODY:END``. In version 1, the body is Base64 of a JSON object, followed by the
-first 8 bytes of that object's SHA-256 digest. A reader ignores white space and any surrounding text, because password
-managers and mail programs reformat notes.
+first 8 bytes of that object's SHA-256 digest. Editors, password managers, and mail programs wrap a kit in markup. A
+reader doesn't parse that markup: it collects the body's characters, and the checksum decides whether they are right.
 
 Invariant: every later release reads every version, because users keep a kit for years.
 """
@@ -11,12 +11,17 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import html
+import json
 import os
+import quopri
 import re
 import secrets
 import sys
 import tempfile
 import textwrap
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -24,15 +29,22 @@ import msgspec
 
 from swarmbus.features.recovery.records import derive_key_id, derive_kit_digest
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.text import decode_bytes
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.files import sync_directory
-from swarmbus.kit.runtime.text_files import decode_bytes, format_secret_path, read_file, read_stream
+from swarmbus.kit.runtime.text_files import format_secret_path, read_file, read_stream
 
 KIT_BYTES_MAX: Final = 128 << 10
 _VERSION: Final = "1"
 _CHECKSUM_BYTES: Final = 8
-_IGNORED: Final = re.compile(r"[\s\ufeff\u00ad\u200b-\u200f\u2060]+")
-_KIT: Final = re.compile(r"SWARMBUSRECOVERYKIT(\d{1,4}):([^:]*)")
+_LINE_LENGTH: Final = 64
+_START: Final = base64.b64encode(b'{"to":').decode()
+_HEADER: Final = re.compile(r"SWARMBUSRECOVERYKIT(\d{1,4}):")
+_INVISIBLE: Final = re.compile(r"[\0\ufeff\u00ad\u200b-\u200f\u2060]|<wbr */?>|\\(?=[+/])")
+"""What programs put within a word: zero-width characters, HTML's word break, and the escape of Markdown and JSON."""
+_WORD: Final = re.compile(r"[A-Za-z0-9+/]+")
+_LAST_LINE_DISTANCE_MAX: Final = 1000
+"""How many Base64 characters of markup can precede a body's last line."""
 _INSTRUCTIONS: Final = """\
 Keep this text secret, and store it outside the cluster. It decrypts all of the cluster's backups.
 To recover the cluster, save it as a file and run: swarmctl init root@NEW_HOST --recover FILE
@@ -64,7 +76,7 @@ def generate_master_key() -> str:
 def format_kit(kit: Kit) -> str:
     """Return a kit's text. Raises InvalidArgument if the credentials are too large."""
     content = msgspec.json.encode(kit)
-    body = textwrap.fill(base64.b64encode(content + _compute_checksum(content)).decode(), 64)
+    body = textwrap.fill(base64.b64encode(content + _compute_checksum(content)).decode(), _LINE_LENGTH)
     if len(body) > KIT_BYTES_MAX // 4:  # The rest of the limit is for UTF-16 and added white space.
         raise InvalidArgument("the credentials are too large for a recovery kit: check the --backup-secret values")
     return f"{_INSTRUCTIONS}\nSWARMBUS RECOVERY KIT {_VERSION}:\n{body}\n:END\n"
@@ -72,23 +84,56 @@ def format_kit(kit: Kit) -> str:
 
 def parse_kit(text: str, name: str) -> Kit:
     """Return the kit in a text. Raises InvalidArgument, whose message has nothing of the text."""
-    found = set(_KIT.findall(_IGNORED.sub("", text)))
-    if not found:
-        raise InvalidArgument(f"{name} is not a recovery kit: use the file that `swarmctl backup enable --kit` wrote")
-    if len(found) > 1:
+    kits, versions, is_damaged = set[bytes](), set[str](), False
+    for decoded in (text, quopri.decodestring(text.encode(errors="replace")).decode(errors="replace")):
+        visible = _INVISIBLE.sub("", html.unescape(decoded))
+        headers = _HEADER.findall("".join(visible.split()))
+        found = [_find_content(part) for part in re.split(r":\s*E\s*N\s*D", visible)]
+        kits.update(filter(None, found))
+        versions.update(headers)
+        is_damaged = len(headers) > sum(map(bool, found))
+        if kits and not is_damaged:
+            break
+    if newer := versions - {_VERSION}:
+        raise InvalidArgument(f"{name} is a recovery kit of version {max(newer)}: upgrade swarmctl to read it")
+    # An intact kit next to a damaged one may be the outdated one.
+    if len(kits) > 1 or (kits and is_damaged):
         raise InvalidArgument(f"{name} has more than one recovery kit: copy the newest one to a file of its own")
-    [(version, body)] = found
-    if version != _VERSION:
-        raise InvalidArgument(f"{name} is a recovery kit of version {version}: upgrade swarmctl to read it")
-    damaged = InvalidArgument(f'{name} is damaged or incomplete: copy the whole recovery kit again, up to ":END"')
+    if not (kits or versions or _START in text):
+        raise InvalidArgument(f"{name} is not a recovery kit: use the file that `swarmctl backup enable --kit` wrote")
     try:
-        data = base64.b64decode(body, validate=True)
-        content = data[:-_CHECKSUM_BYTES]
-        if data[-_CHECKSUM_BYTES:] != _compute_checksum(content):
-            raise damaged
-        return msgspec.json.decode(content, type=Kit)
-    except ValueError, msgspec.DecodeError:
-        raise damaged from None
+        return msgspec.json.decode(kits.pop() if kits else b"", type=Kit)
+    except msgspec.DecodeError:
+        raise InvalidArgument(
+            f'{name} is damaged or incomplete: copy the whole recovery kit again, up to ":END"'
+        ) from None
+
+
+def _find_content(text: str) -> bytes:
+    """Return the JSON object of the first body in a text that matches its checksum, or nothing."""
+    for body in _guess_bodies(_WORD.findall(text)):
+        data = base64.b64decode(body + "A" * (-len(body) % 4))
+        with suppress(ValueError, RecursionError):
+            end = json.JSONDecoder().raw_decode(data.decode("latin-1"))[1]
+            if data[end : end + _CHECKSUM_BYTES] == _compute_checksum(data[:end]):
+                return data[:end]
+    return b""
+
+
+def _guess_bodies(words: list[str]) -> Iterator[str]:
+    """Yield strings that may start with a body, given the runs of Base64 characters in a text."""
+    # If the markup is only punctuation and white space, it can be anywhere.
+    if _START not in (joined := "".join(words)):
+        return
+    yield joined[joined.index(_START) :]
+    # Otherwise, it is between the lines. A full line ends a long word, because markup starts with punctuation, but can
+    # end with a letter, as in \n. The last line is shorter, so it can start anywhere after the full ones.
+    first = next((index for index, word in enumerate(words) if word[-_LINE_LENGTH:].startswith(_START)), len(words))
+    full = [index for index in range(first, len(words)) if len(words[index]) >= _LINE_LENGTH]
+    for indexes in filter(None, (full, full[:-1])):
+        lines, rest = "".join(words[index][-_LINE_LENGTH:] for index in indexes), "".join(words[indexes[-1] + 1 :])
+        for start in range(min(len(rest), _LAST_LINE_DISTANCE_MAX) + 1):
+            yield lines + rest[start : start + _LINE_LENGTH]
 
 
 def read_kit(path: Path | str) -> Kit:

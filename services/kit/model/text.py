@@ -1,8 +1,11 @@
-"""Formats the parts that many messages share, and splits ``NAME=VALUE`` entries."""
+"""Formats the parts that many messages share, splits ``NAME=VALUE`` entries, and decodes the text of users."""
 
 from __future__ import annotations
 
+import codecs
 from collections.abc import Iterable
+
+UTF16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 def format_count(number: int, noun: str) -> str:
@@ -49,3 +52,9 @@ def format_address(host: str, port: int) -> str:
 def parse_assignments(entries: Iterable[str]) -> dict[str, str]:
     """Return the values of ``NAME=VALUE`` entries. The last one counts, and one without ``=`` has an empty value."""
     return dict(entry.partition("=")[::2] for entry in entries)
+
+
+def decode_bytes(content: bytes, errors: str = "replace") -> str:
+    """Return text without its byte order mark. By default, the caller's parser reports any invalid content."""
+    # json.detect_encoding would misread UTF-8 that has a null byte at its start.
+    return content.decode("utf-16" if content.startswith(UTF16_MARKS) else "utf-8-sig", errors)

@@ -6,7 +6,6 @@ report it like any other unreadable file.
 
 from __future__ import annotations
 
-import codecs
 import errno
 import io
 import os
@@ -18,11 +17,12 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import IO, Final
 
+from swarmbus.kit.model.text import UTF16_MARKS, decode_bytes
+
 FILE_BYTES_MAX: Final = 32 << 20
 """The default limit, which is enough for the lock files of large projects."""
 LINE_CHARACTERS_MAX: Final = 64 << 10
 _CHUNK_BYTES: Final = 1 << 20
-_UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _ROOT: Final[ContextVar[Path | None]] = ContextVar("root", default=None)
 
 
@@ -84,7 +84,7 @@ def read_input_line() -> str:
         # The encoding can be set only before the first read. After that, this call fails without blocking.
         with suppress(io.UnsupportedOperation):
             stdin.reconfigure(encoding=stdin.encoding, errors=stdin.errors)
-            if stdin.buffer.peek(2).startswith(_UTF16_MARKS):
+            if stdin.buffer.peek(2).startswith(UTF16_MARKS):
                 stdin.reconfigure(encoding="utf-16")
     try:
         line = stdin.readline(LINE_CHARACTERS_MAX + 1).removeprefix("\ufeff")
@@ -109,12 +109,6 @@ def format_secret_path(path: Path | str) -> str:
 
 def _file_too_large_error(limit: int) -> OSError:
     return OSError(errno.EFBIG, f"it is larger than {limit} bytes")
-
-
-def decode_bytes(content: bytes, errors: str = "replace") -> str:
-    """Return text without its byte order mark. By default, the caller's parser reports any invalid content."""
-    # json.detect_encoding would misread UTF-8 that has a null byte at its start.
-    return content.decode("utf-16" if content.startswith(_UTF16_MARKS) else "utf-8-sig", errors)
 
 
 def decode_text(content: bytes) -> str:

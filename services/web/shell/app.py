@@ -19,10 +19,11 @@ from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.bus.zmq_descriptors import PendingConnections
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.lifecycle.app import AppDependencies
+from swarmbus.kit.model.text import decode_bytes
 from swarmbus.kit.runtime.files import make_directory
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
-from swarmbus.kit.runtime.text_files import decode_bytes, format_secret_path, read_file
+from swarmbus.kit.runtime.text_files import format_secret_path, read_file
 from swarmbus.web.config import WebSettings
 from swarmbus.web.shell.context import HandlerContext, ListenerKind
 from swarmbus.web.shell.engine import EngineProxy

@@ -44,6 +44,7 @@ def test_s3_listing_reports_cause_of_failure(tmp_path: Path) -> None:
         build_repository(tmp_path, where, login).open()
         for suffix, changed, failure in (
             ("", {}, None),
+            ("", {name: f"\ufeff{value}\r\n" for name, value in login.items()}, None),
             ("-other-bucket", {}, ListingFailure.NO_REPOSITORY),
             ("/other-prefix", {}, ListingFailure.NO_REPOSITORY),
             ("", {RECOVERY_KEY: "other"}, ListingFailure.WRONG_KEY),
@@ -69,9 +70,20 @@ def test_sftp_listing_accepts_pasted_key_and_reports_cause_of_failure(tmp_path: 
         key = (nas.directory / "user").read_text()
         assert read_listing(key).failure is ListingFailure.NO_REPOSITORY
         create_repository(tmp_path / "backups" / "data", "key")
-        assert read_listing(key.strip()) == read_listing(key.replace("\n", "\r\n")) == Listing()
+        assert read_listing(key.strip()) == read_listing("\ufeff" + key.replace("\n", "\r\n")) == Listing()
         assert read_listing((nas.directory / "host").read_text()).failure is ListingFailure.REJECTED_CREDENTIALS
     assert read_listing(key).failure is ListingFailure.UNREACHABLE
+
+
+@pytest.mark.skipif(bool(MISSING), reason=MISSING)
+def test_sftp_path_is_relative_to_home_unless_repository_has_absolute_path(tmp_path: Path) -> None:
+    with SshMachine(tmp_path / "nas", "nas", user="bob") as nas:
+        known = "\ufeff" + (nas.directory / "known").read_text()
+        secrets = {"SSH_KEY": (nas.directory / "user").read_text(), "SSH_KNOWN_HOSTS": known}
+        build_repository(tmp_path, f"sftp://bob@127.0.0.1:{nas.port}/./backups", secrets).open()
+        assert nas.path("/run/home/backups/data/config").exists()
+        where = f"sftp://bob@127.0.0.1:{nas.port}/./run/home/backups"
+        assert build_repository(tmp_path, where, secrets).read_listing() == Listing()
 
 
 @pytest.mark.skipif(bool(MISSING), reason=MISSING)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import quopri
+import textwrap
 from collections.abc import Callable
 from pathlib import Path
 
@@ -38,6 +41,11 @@ def test_version_1_kit_gives_same_keys() -> None:
         lambda text: text.replace("\n", ""),
         "\u00a0\u200b\n".join,
         lambda text: f"Title: shop\n{text}{text}Saved: today",
+        lambda text: textwrap.indent(textwrap.fill(text, 30), "> > "),
+        lambda text: r"{\rtf1\ansi{\fonttbl\f0 Menlo;}\f0 " + text.replace("\n", "\\par\n") + "}",
+        lambda text: "".join(f"{number}{line}\n" for number, line in enumerate(text.splitlines())),
+        lambda text: quopri.encodestring(text.replace("\n", '</p><p class="a">').encode()).decode(),
+        lambda text: json.dumps({"notes": text}).replace("/", r"\/").replace(" ", "&nbsp;"),
     ],
 )
 def test_kit_is_read_after_reformatting(reformat: Callable[[str], str], encoding: str, tmp_path: Path) -> None:
@@ -54,9 +62,10 @@ def test_kit_is_read_after_reformatting(reformat: Callable[[str], str], encoding
         (VERSION_1.replace("eyJ", "éyJ"), "damaged"),
         (VERSION_1.replace("KIT 1", "KIT 2"), "upgrade swarmctl"),
         (VERSION_1 + format_kit(replace(KIT, master_key="other")), "more than one"),
+        (VERSION_1 + VERSION_1.replace("cGxl", "cGxm"), "more than one"),
         (VERSION_1 + " " * KIT_BYTES_MAX, "larger than"),
     ],
-    ids=["empty", "truncated", "changed", "not-ascii", "newer", "two", "large"],
+    ids=["empty", "truncated", "changed", "not-ascii", "newer", "two", "one-damaged", "large"],
 )
 def test_invalid_kit_is_rejected(text: str, message: str, tmp_path: Path) -> None:
     (tmp_path / "kit").write_bytes(text.encode())

@@ -6,9 +6,8 @@ import pytest
 
 from swarmbus.features.volume_backups.spec.destinations import (
     NodeDestination,
-    S3Destination,
-    SftpDestination,
     format_restic_repository,
+    hide_destination,
     parse_destination,
     parse_retention,
 )
@@ -18,15 +17,37 @@ from swarmbus.operations.system_services import build_service_name
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 
 
-def test_destination_parses_node_directory_or_server() -> None:
-    assert parse_destination("n4:/srv/backup/") == NodeDestination(node="n4", path="/srv/backup")
-    assert parse_destination("sftp://bob@nas:2222/volume1/b") == SftpDestination(
-        user="bob", host="nas", port=2222, path="/volume1/b"
-    )
-    assert parse_destination("s3://s3.example.com/shop") == S3Destination(server="https://s3.example.com", path="shop")
-    assert parse_destination("s3:http://127.0.0.1:9000/shop/b") == S3Destination(
-        server="http://127.0.0.1:9000", path="shop/b"
-    )
+@pytest.mark.parametrize("node", ["n4", "s3", "sftp"])
+def test_destination_parses_directory_on_node(node: str) -> None:
+    assert parse_destination(f"{node}:/srv/backup/") == NodeDestination(node=node, path="/srv/backup")
+    assert parse_destination(f"{node}:@volume") == NodeDestination(node=node, path="@volume")
+
+
+@pytest.mark.parametrize(
+    ("text", "repository"),
+    [
+        ("sftp://bob@nas:2222/volume1/b", "sftp://bob@nas:2222//volume1/b"),
+        ("sftp://bob@nas/.b", "sftp://bob@nas:22//.b"),
+        ("sftp://bob@nas/~/b", "sftp://bob@nas:22/b"),
+        ("ssh://bob@[::1]:23/./b", "sftp://bob@[::1]:23/b"),
+        ("sftp:bob@corp@nas:b", "sftp://bob@corp@nas:22/b"),
+        ("sftp:nas:~/b", "sftp://nas:22/b"),
+        ("bob@nas:/b", "sftp://bob@nas:22//b"),
+        ("s3://eu.s3.example.com/shop", "s3:https://eu.s3.example.com/shop"),
+        ("s3:http://127.0.0.1:9000/shop/b", "s3:http://127.0.0.1:9000/shop/b"),
+        ("s3:s3.dualstack.us-east-1.amazonaws.com/shop", "s3:https://s3.dualstack.us-east-1.amazonaws.com/shop"),
+        ("https://fsn1.your-objectstorage.com/shop", "s3:https://fsn1.your-objectstorage.com/shop"),
+        ("https://shop.fra1.digitaloceanspaces.com", "s3:https://fra1.digitaloceanspaces.com/shop"),
+        ("s3://my.s3.s3.amazonaws.com/b", "s3:https://s3.amazonaws.com/my.s3/b"),
+        ("s3://shop.s3.fr-par.scw.cloud/b", "s3:https://s3.fr-par.scw.cloud/shop/b"),
+    ],
+)
+def test_destination_becomes_restic_repository_also_with_appended_directory(text: str, repository: str) -> None:
+    for suffix in ("", "/cluster"):
+        destination = parse_destination(text + suffix)
+        assert not isinstance(destination, NodeDestination)
+        assert format_restic_repository(destination, "data") == f"{repository}{suffix}/data"
+        assert hide_destination(f"open {text}{suffix} {repository}/data", text + suffix) == "open" + " DESTINATION" * 2
 
 
 @pytest.mark.parametrize(
@@ -39,21 +60,19 @@ def test_destination_parses_node_directory_or_server() -> None:
         "n4:/",
         "n4:/srv/../etc",
         "s3://host",
+        "s3:https://host",
+        "https://id:secret@host/shop",
         "sftp://nas",
+        "bob@nas:",
+        "bob@nas:23/b",
+        "sftp:bob:secret@nas:b",
+        "bob@-oProxyCommand=x:d",
         "sftp://-oProxyCommand=x/d",
     ],
 )
 def test_invalid_destination_error_shows_examples(text: str) -> None:
     with pytest.raises(InvalidArgument, match="n4:/srv/backup"):
         parse_destination(text)
-
-
-def test_each_volume_gets_own_restic_repository() -> None:
-    sftp, s3 = parse_destination("sftp://bob@nas/backup"), parse_destination("s3://s3.example.com/shop")
-    assert isinstance(sftp, SftpDestination)
-    assert isinstance(s3, S3Destination)
-    assert format_restic_repository(sftp, "data") == "sftp://bob@nas:22//backup/data"
-    assert format_restic_repository(s3, "data") == "s3:https://s3.example.com/shop/data"
 
 
 def test_retention_parses_days_weeks_months_and_years() -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from swarmbus.kit.runtime.text_files import decode_bytes
+from swarmbus.kit.model.text import decode_bytes
 
 READ_BYTES: Final = 64 << 10
 _KEY: Final = re.compile(rb"-----BEGIN (?:[A-Z0-9]+ )*PRIVATE KEY(?: BLOCK)?-----|PuTTY-User-Key-File-")

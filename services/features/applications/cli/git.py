@@ -25,7 +25,8 @@ from swarmbus.features.applications.git.follow.settings import TOKEN_BYTES_MAX
 from swarmbus.features.applications.objects import FOLLOWER_CREDENTIAL
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.runtime.text_files import decode_bytes, format_secret_path, read_file, read_stream
+from swarmbus.kit.model.text import decode_bytes
+from swarmbus.kit.runtime.text_files import format_secret_path, read_file, read_stream
 from swarmbus.operations.context import fetch_cluster_time
 from swarmbus.operations.stacks import check_stack_name
 

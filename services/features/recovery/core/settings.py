@@ -26,6 +26,7 @@ from swarmbus.features.volume_backups.records import ACCESS, RECOVERY_KEY
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Resource, Secret
 from swarmbus.kit.model.specs import FileTarget, SecretReference, ServiceSpec
+from swarmbus.kit.model.text import decode_bytes
 from swarmbus.kit.state.view import StoreView
 
 
@@ -103,4 +104,4 @@ def read_kit_secrets(view: StoreView, names: Iterable[str]) -> KitSecrets:
 
 def read_secret_text(view: StoreView, name: str) -> str:
     secret = view.find_secret_by_name(name)
-    return "" if secret is None else secret.spec.data.decode(errors="replace")
+    return "" if secret is None else decode_bytes(secret.spec.data)

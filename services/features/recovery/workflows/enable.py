@@ -155,7 +155,7 @@ async def disable_backups(context: Context) -> Settings | None:
 
 
 def _parse_destination(text: str) -> str:
-    if "@" in (server := text.rpartition("://")[2].partition("/")[0]) and ":" in server.rpartition("@")[0]:
+    if ":" in text.rpartition("://")[2].removeprefix("sftp:").partition("/")[0].rpartition("@")[0]:
         raise InvalidArgument.at("DESTINATION", "must not contain a password", hint="use --backup-secret")
     with suppress(InvalidArgument):
         # A task's arguments are templates.

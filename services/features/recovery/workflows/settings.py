@@ -31,6 +31,7 @@ from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL
 from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.text import decode_bytes
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 
@@ -66,7 +67,7 @@ async def fetch_credentials(context: Context, secrets: Mapping[str, str]) -> dic
         if name.lower() in {MASTER_KEY_SECRET, DATA_KEY_SECRET}:
             raise InvalidArgument.at("--backup-secret", "must not refer to a key of the backups", name)
         with suppress(UnicodeDecodeError):
-            credentials[variable] = values[name].decode()
+            credentials[variable] = decode_bytes(values[name], "strict")
         if not credentials.get(variable):
             hint = "the kit needs the value, so store it as text in a secret without a driver or a template"
             raise InvalidArgument.at("--backup-secret", "refers to a secret that a kit cannot contain", name, hint)

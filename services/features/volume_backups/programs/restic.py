@@ -53,11 +53,13 @@ from swarmbus.features.volume_backups.spec.destinations import (
     format_restic_repository,
     hide_destination,
     parse_destination,
+    read_as_absolute,
     read_as_bucket,
 )
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage import volume_copies
+from swarmbus.kit.model.text import decode_bytes
 from swarmbus.kit.portable import memfd_create
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import make_directory, read_text_or_empty, write_atomic
@@ -167,7 +169,7 @@ class ResticRepository:
         self._ssh_arguments: list[str] = []
         self.environment = {
             **environment,
-            **{path.name: path.read_text().strip() for path in self._secrets.glob("*") if path.name.isupper()},
+            **{path.name: _read_credential(path) for path in self._secrets.glob("*") if path.name.isupper()},
             "RESTIC_PASSWORD_FILE": "" if self._login else str(key_file),
             "RESTIC_PASSWORD": self._login.token if self._login else "",
             "RESTIC_CACHE_DIR": str(self._cache),
@@ -186,14 +188,14 @@ class ResticRepository:
         """Whether an earlier command on this node has opened the repository."""
         self._request = environment.get(records.SKIP_UNCHANGED, "")
         self._request_file = self._cache / f"{self.destination_id}.request"
-        self._bucket_marker = self._cache / f"{self.destination_id}.bucket"
-        self._is_bucket = False
+        self._new_meaning_marker = self._cache / f"{self.destination_id}.bucket"
+        self._has_new_meaning = False
+        """For an address with two meanings: whether it starts with a bucket, or is relative to the home directory."""
         self._hint = ""
         self.destination = parse_destination(where)
         self.environment["RESTIC_REPOSITORY"] = self._login.url if self._login else self._build_repository_url(port)
         self._check_record = self._cache / f"{self.directory_name}.check"
         self.upload_record = self._cache / f"{self.destination_id}.upload"
-        self._stall_s = stall_s
 
     @property
     def is_requested(self) -> bool:
@@ -207,9 +209,28 @@ class ResticRepository:
             return f"rest:http://{records.BACKUP_SERVER_USER}:{password}@{LOOPBACK}:{port}/{self.directory_name}/"
         if isinstance(destination, SftpDestination):
             self._ssh_arguments = self._build_ssh_arguments(destination)
+            self.destination = destination = self._resolve_sftp(destination)
         else:
             self.destination = destination = self._resolve_s3(destination)
         return format_restic_repository(destination, self.directory_name)
+
+    def _resolve_sftp(self, destination: SftpDestination) -> SftpDestination:
+        """Use the absolute path of ``/./PATH`` or ``/~/PATH`` if 0.5.0 has created the repository there.
+
+        Raises Unavailable if that is unknown, because a second repository would hide backups.
+        """
+        if (absolute := read_as_absolute(self._where)) is None:
+            return destination
+        if self.was_opened:
+            self._has_new_meaning = self._new_meaning_marker.exists()
+        else:
+            self.environment["RESTIC_REPOSITORY"] = format_restic_repository(absolute, self.directory_name)
+            process = self._run_with_timeout(self._stall_s, "cat", "config", "--no-lock", "-q")
+            if process.code and process.is_repository_unreachable:
+                raise self._explain_failure_to_open(process)
+            is_denied = any("permission denied" in line for line in process.errors)
+            self._has_new_meaning = bool(process.code) and (process.is_repository_missing or is_denied)
+        return destination if self._has_new_meaning else absolute
 
     def _resolve_s3(self, destination: S3Destination) -> S3Destination:
         """Decide whether ``s3://NAME/PATH`` names a host or a bucket. A host of that name takes precedence.
@@ -219,11 +240,11 @@ class ResticRepository:
         bucket = read_as_bucket(self._where, self.environment)
         host = destination.server.partition("://")[2]
         if self.was_opened:
-            self._is_bucket = self._bucket_marker.exists()
+            self._has_new_meaning = self._new_meaning_marker.exists()
         else:
-            self._is_bucket = bucket is not None and not _is_known_host(host)
-            self._hint = "" if self._is_bucket or ":" in host else f"; {BUCKET_HINT}"
-        return bucket if bucket is not None and self._is_bucket else destination
+            self._has_new_meaning = bucket is not None and not _is_known_host(host)
+            self._hint = "" if self._has_new_meaning or ":" in host else f"; {BUCKET_HINT}"
+        return bucket if bucket is not None and self._has_new_meaning else destination
 
     def open_bookmarks(self, directory: Path) -> BookmarkStore:
         return BookmarkStore(directory, self._cache)
@@ -234,7 +255,7 @@ class ResticRepository:
         Unless a known hosts file is provided, the server's host key is trusted on first use.
         """
         given, own = self._secrets / KNOWN_HOSTS, self._cache / "known_hosts"
-        known = (given, "yes") if given.exists() else (own, "accept-new")
+        known = (self._prepare_ssh_file(given), "yes") if given.exists() else (own, "accept-new")
         arguments = ["-o", "BatchMode=yes", "-o", f"UserKnownHostsFile={known[0]}"]
         arguments += ["-o", f"StrictHostKeyChecking={known[1]}", "-o", "ServerAliveInterval=30"]
         arguments += ["-o", f"ConnectTimeout={round(STALL_S)}"]
@@ -244,21 +265,19 @@ class ResticRepository:
         arguments += ["-o", "ControlMaster=auto", "-o", f"ControlPersist={_SSH_IDLE_S}"]
         arguments += ["-o", f"ControlPath={_format_descriptor_path(directory)}/.ssh-%C"]
         if (self._secrets / SSH_KEY).exists():
-            arguments += ["-i", self._prepare_ssh_key(), "-o", "IdentitiesOnly=yes"]
+            arguments += ["-i", self._prepare_ssh_file(self._secrets / SSH_KEY), "-o", "IdentitiesOnly=yes"]
         login = f"{destination.user}@{destination.host}" if destination.user else destination.host
         return [*arguments, "-p", str(destination.port), login, "-s", "sftp"]
 
-    def _prepare_ssh_key(self) -> str:
-        """Return a path to the private key. ssh rejects a file with CRLF, without a final newline, or that others can read."""
-        path = self._secrets / SSH_KEY
-        given = path.read_bytes()
-        key = given.replace(b"\r\n", b"\n").strip() + b"\n"
-        if key == given and not path.stat().st_mode & 0o077:
+    def _prepare_ssh_file(self, path: Path) -> str:
+        """Return a path to keys that ssh accepts: plain text with a final newline, which others can't read."""
+        content = _read_credential(path).encode() + b"\n"
+        if content == path.read_bytes() and not path.stat().st_mode & 0o077:
             return str(path)
-        descriptor = memfd_create(SSH_KEY)  # Keep the corrected copy off the disk.
+        descriptor = memfd_create(path.name)  # Keep the corrected copy off the disk.
         weakref.finalize(self, os.close, descriptor)
         os.fchmod(descriptor, 0o600)
-        os.write(descriptor, key)
+        os.write(descriptor, content)
         return _format_descriptor_path(descriptor)
 
     def fingerprint_settings(self) -> str:
@@ -392,10 +411,10 @@ class ResticRepository:
         else:
             listing = self._parse_listing(process)
         if not self.was_opened:
-            if self._is_bucket:
-                write_atomic(self._bucket_marker, b"")
+            if self._has_new_meaning:
+                write_atomic(self._new_meaning_marker, b"")
             else:
-                self._bucket_marker.unlink(missing_ok=True)
+                self._new_meaning_marker.unlink(missing_ok=True)
             write_atomic(self._seen, self._where.encode())
         if self.is_requested:
             write_atomic(self._request_file, self._request.encode())
@@ -582,6 +601,11 @@ def name_directory(data_key: str, name: str) -> str:
 def _format_descriptor_path(descriptor: int) -> str:
     """Return a path at which ssh can open a file of this process. ssh closes the descriptors that it inherits."""
     return f"{Path('/proc/self').resolve()}/fd/{descriptor}"
+
+
+def _read_credential(path: Path) -> str:
+    """Return a secret's text without the byte order mark, line endings, and white space that an editor has added."""
+    return decode_bytes(path.read_bytes()).replace("\r\n", "\n").strip()
 
 
 def _is_known_host(name: str) -> bool:
