@@ -86,6 +86,7 @@ async def _find_stored_image(context: Context, flags: argparse.Namespace) -> Non
     "download an image from other nodes",
     argument("others", type=int, metavar="PORT", help="port on 127.0.0.1 for requests to other nodes"),
     argument("digest", metavar="DIGEST", help="digest of an image's manifest"),
+    argument("--repository", default="images", metavar="NAME", help="the image's name in the store at that port"),
     needs_node=False,
     is_internal=True,
 )
@@ -94,7 +95,7 @@ async def _fetch_image_from_peers(context: Context, flags: argparse.Namespace) -
 
     store = store_for_task(Path.cwd())
     store.open()
-    PeerBlobDownloader(store, flags.others, context.clock, Random()).download_image(flags.digest)
+    PeerBlobDownloader(store, flags.others, context.clock, Random(), flags.repository).download_image(flags.digest)
 
 
 @declare_command(

@@ -19,5 +19,6 @@ PART: Final = OperationsPart(
         "database.move-archiver": f"{__package__}.workflows.archiver_moves:MOVE_ARCHIVER",
         "database.switch-archive": f"{__package__}.workflows.archiver_moves:SWITCH_ARCHIVE",
         "database.expire-archive": f"{__package__}.workflows.archiver_moves:EXPIRE_ARCHIVE",
+        "database.update-backup-job": f"{__package__}.workflows.operator_backups:UPDATE_JOB",
     }
 )

@@ -191,9 +191,7 @@ async def upload_image(
     target = await (_open_stack_store(context, stack) if stack else _open_cluster_store(context))
     is_remote = stack or isinstance(source, StreamedImage)
     local = None if is_remote else _find_local_image_store(context.client.socket, target.tasks)
-    # Try the nodes in a stable order, local node first, so that the upload goes to the same node as last time, which
-    # already has the unchanged layers.
-    candidates = sorted(target.tasks, key=lambda each: (local is None or each is not local[0], each.node_id))
+    candidates = _order_tasks(target.tasks, local)
     if isinstance(source, ImageUploadSource) and source.prepare and not source.deferred and len(candidates) > 1:
         candidates = await _put_holders_first(context, source, target._replace(tasks=candidates), local)
     digest = None
@@ -242,6 +240,27 @@ async def copy_image_to_stack(context: Context, image: str, stack: str) -> str:
     repository, tag, digest = image_names.split_image(image)
     path = repository.split("/", 2 if image_names.find_image_stack(image) else 1)[-1]
     return f"{build_cluster_image_reference(f'{path}:{tag}', target.port, stack)}@{digest}"
+
+
+async def copy_image_to_cluster(context: Context, image: str) -> None:
+    """Copy a stack's image to the cluster's own store, so that an upload finds its layers. Raises a SwarmError.
+
+    The caller must trust the image's digest, against which the store verifies the content.
+    """
+    target = await _open_cluster_store(context)
+    task = _order_tasks(target.tasks, _find_local_image_store(context.client.socket, target.tasks))[0]
+    name, _, digest = image_names.split_image(image)
+    port, _, repository = name.partition(":")[2].partition("/")
+    fetch = target._replace(peers_port=int(port)).build_command(StoreOperation.FETCH, digest)
+    code, _, output = await context.client.exec.run(task.id, (*fetch, "--repository", repository))
+    if code:
+        reason = output.decode(errors="replace").strip().removeprefix("error: ")[:ERROR_CHARACTERS_MAX]
+        raise FailedPrecondition(f"cannot copy {image_names.format_image(image)} to the cluster's store: {reason}")
+
+
+def _order_tasks(tasks: Sequence[StoreTask], local: tuple[StoreTask, BlobStore] | None) -> list[StoreTask]:
+    """Return a stable order, local node first, so that an upload goes to the node that has the unchanged layers."""
+    return sorted(tasks, key=lambda each: (local is None or each is not local[0], each.node_id))
 
 
 async def _put_holders_first(

@@ -20,6 +20,7 @@ from swarmbus.cli.framework import command_context
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.features.databases.cli.db import COMMANDS
 from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.operator_backups import JobRequest, list_due_job_updates
 from swarmbus.features.databases.core.remote_copies import RemoteCopy, build_copy_tags
 from swarmbus.features.databases.records import (
     Access,
@@ -40,6 +41,7 @@ from swarmbus.features.databases.workflows.archiver_moves import (
     ArchiveSwitch,
     MoveCheckpoint,
 )
+from swarmbus.features.databases.workflows.operator_backups import UPDATE_JOB
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.security.users import UserRole
@@ -230,6 +232,21 @@ def test_valkey_is_backed_up_from_dump_to_other_node() -> None:
     assert job.spec.task.copies.before.endswith(Program.WRITE_COPY)
     node_id = cluster.run(partial(lifecycle.find_volume_node, volume=job.spec.task.copies.name))
     assert not remote_backup._read_destination(job).to.startswith(node_id)
+
+
+def test_leader_creates_and_removes_backup_job_of_confined_valkey() -> None:
+    cluster, request = build_cluster(nodes=2), JobRequest(name="shop_cache")
+
+    def update_job() -> set[str]:
+        assert [each for _, each in list_due_job_updates(cluster.state, 9e9)] == [request]
+        cluster.run(lambda context: UPDATE_JOB.run(context, request, Journal()))
+        assert not any(list_due_job_updates(cluster.state, 9e9))
+        return list_copied(cluster)
+
+    cluster.run(to_step(cache := define(request.name, Engine.VALKEY, is_confined=True)), caller=OPERATOR)
+    assert update_job() == {cache.instance.data_volume}
+    cluster.run(to_step("rm shop_cache --confirm shop_cache"), caller=OPERATOR)
+    assert not update_job()
 
 
 def test_backup_job_follows_moved_archive_which_is_not_discarded() -> None:

@@ -1,0 +1,86 @@
+"""Decides when the leader changes the backup job of a confined database, because an operator can't.
+
+``controller.py`` starts the operation in ``workflows/operator_backups.py`` for these decisions.
+
+Invariant: the leader gives a database only the job that an admin's command would. Until a definition has settled, it
+leaves the job to that command, which can be a recovery that continues the history of a lost job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.member_replacement import is_serving
+from swarmbus.features.databases.core.remote_copies import parse_copy_tags
+from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
+from swarmbus.features.databases.records import Engine
+from swarmbus.features.volume_backups.core.stores import iter_backup_jobs
+from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX, EXTRA_TAGS
+from swarmbus.features.volume_backups.system_tasks import is_cluster_job
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.paused_activities import Activity, is_paused
+from swarmbus.kit.model.stored_operations import OperationState, decode_operations
+from swarmbus.kit.model.text import parse_assignments
+from swarmbus.kit.model.value import Value
+from swarmbus.kit.state.view import StoreView
+
+JOB_KIND: Final = "database.update-backup-job"
+SETTLE_S: Final = 15.0
+RETRY_S: Final = 300.0
+
+
+class JobRequest(Value, frozen=True, kw_only=True):
+    """The stored arguments of the operation."""
+
+    name: str
+
+    @property
+    def subject(self) -> str:
+        """Not the database, whose commands would otherwise fail while the operation runs."""
+        return f"backup-{self.name}"
+
+
+def list_due_job_updates(view: StoreView, now: float) -> Iterator[tuple[str, JobRequest]]:
+    """Yield the kind and the arguments of each operation to start."""
+    if is_paused(view.cluster, Activity.BACKUPS):
+        return
+    jobs: dict[str, list[Service]] = {}
+    for job, backup in iter_backup_jobs(view):
+        if not is_cluster_job(job.spec) and _copies_confined_database(job):
+            jobs.setdefault(backup.repository.removesuffix(DATABASE_REPOSITORY_SUFFIX), []).append(job)
+    servers = {each.name: each for each in view.services.values() if DEFINITION.is_set(each.spec)}
+    for name in sorted({*jobs, *servers}):
+        is_due = name not in servers or _needs_other_job(view, servers[name], jobs.get(name, []), now)
+        if is_due and not _must_wait(view, request := JobRequest(name=name), now):
+            yield JOB_KIND, request
+
+
+def _copies_confined_database(job: Service) -> bool:
+    tags = parse_copy_tags(parse_assignments(job.spec.task.container.env).get(EXTRA_TAGS, "").split(","))
+    return tags is not None and tags.is_confined
+
+
+def _needs_other_job(view: StoreView, server: Service, jobs: list[Service], now: float) -> bool:
+    database = definitions.read_database(server)
+    if database is None or not database.is_confined or database.engine is not Engine.VALKEY or database.is_temporary:
+        return False
+    is_changing = database.unfinished is not None or ORIGIN.is_set(server.spec) or definitions.is_being_removed(server)
+    if is_changing or now < server.meta.updated_at + SETTLE_S:
+        return False
+    if not (jobs if database.is_stopped else is_serving(view, server)):
+        return False
+    # The hook that writes the dump needs a running server.
+    copies = [(copy.name, bool(copy.before)) for job in jobs if (copy := job.spec.task.copies)]
+    return copies != [(database.instance.data_volume, not database.is_stopped)]
+
+
+def _must_wait(view: StoreView, request: JobRequest, now: float) -> bool:
+    for record in decode_operations(view.resources.values()):
+        operation = record.operation
+        has_failed = operation.kind == JOB_KIND and operation.state is OperationState.FAILED
+        is_blocking = operation.state.is_active or (has_failed and now < operation.finished_at + RETRY_S)
+        if is_blocking and {request.name, request.subject} & {*operation.scope.subjects}:
+            return True
+    return False
