@@ -27,6 +27,8 @@ RATE_LIMIT_HINT = (
 TIMED_OUT = "the ssh login timed out"
 REFUSAL_DELAY_S = 11.0
 """The time between attempts after a refusal. ufw counts rejected attempts too, so faster ones would never get through."""
+CONNECTIONS_MAX = 64
+"""Each has three processes and two descriptors. Further hosts get a connection for each ssh process."""
 _POLL_S = 0.005
 _EXIT_TIMEOUT_S = 2.0
 _DIRECTORY_LENGTH_MAX = 60
@@ -120,7 +122,7 @@ def share_connections() -> Iterator[None]:
 def connect(key: Hashable, arguments: Sequence[str], timeout_s: float | None, *, is_detached: bool) -> str:
     """Log in with ssh's ``arguments`` unless ``key`` has a connection. Return ssh's errors, or an empty string."""
     with _LOCK:
-        if not _SCOPES:
+        if not _SCOPES or (key not in _SCOPES[-1] and len(_SCOPES[-1]) >= CONNECTIONS_MAX):
             return ""
         connection = _SCOPES[-1].get(key)
         if connection is None or connection.is_outdated:
