@@ -41,8 +41,8 @@ _LINE_LENGTH: Final = 64
 _START: Final = base64.b64encode(b'{"to":').decode()
 _HEADER: Final = re.compile(r"SWARMBUSRECOVERYKIT(\d{1,4}):")
 _INVISIBLE: Final = re.compile(r"[\0\ufeff\u00ad\u200b-\u200f\u2060]|<wbr */?>|\\(?=[+/])")
-"""What programs put within a word: zero-width characters, HTML's word break, and the escape of Markdown and JSON."""
-_WORD: Final = re.compile(r"[A-Za-z0-9+/]+")
+"""Markup within a line: zero-width characters, HTML's optional break, and the escape of Markdown and JSON."""
+_BASE64_RUN: Final = re.compile(r"[A-Za-z0-9+/]+")
 _LAST_LINE_DISTANCE_MAX: Final = 1000
 """How many Base64 characters of markup can precede a body's last line."""
 _INSTRUCTIONS: Final = """\
@@ -111,7 +111,7 @@ def parse_kit(text: str, name: str) -> Kit:
 
 def _find_content(text: str) -> bytes:
     """Return the JSON object of the first body in a text that matches its checksum, or nothing."""
-    for body in _guess_bodies(_WORD.findall(text)):
+    for body in _guess_bodies(_BASE64_RUN.findall(text)):
         data = base64.b64decode(body + "A" * (-len(body) % 4))
         with suppress(ValueError, RecursionError):
             end = json.JSONDecoder().raw_decode(data.decode("latin-1"))[1]
@@ -120,18 +120,18 @@ def _find_content(text: str) -> bytes:
     return b""
 
 
-def _guess_bodies(words: list[str]) -> Iterator[str]:
+def _guess_bodies(runs: list[str]) -> Iterator[str]:
     """Yield strings that may start with a body, given the runs of Base64 characters in a text."""
     # If the markup is only punctuation and white space, it can be anywhere.
-    if _START not in (joined := "".join(words)):
+    if _START not in (joined := "".join(runs)):
         return
     yield joined[joined.index(_START) :]
-    # Otherwise, it is between the lines. A full line ends a long word, because markup starts with punctuation, but can
+    # Otherwise, it is between the lines. A full line ends a long run, because markup starts with punctuation, but can
     # end with a letter, as in \n. The last line is shorter, so it can start anywhere after the full ones.
-    first = next((index for index, word in enumerate(words) if word[-_LINE_LENGTH:].startswith(_START)), len(words))
-    full = [index for index in range(first, len(words)) if len(words[index]) >= _LINE_LENGTH]
+    first = next((index for index, run in enumerate(runs) if run[-_LINE_LENGTH:].startswith(_START)), len(runs))
+    full = [index for index in range(first, len(runs)) if len(runs[index]) >= _LINE_LENGTH]
     for indexes in filter(None, (full, full[:-1])):
-        lines, rest = "".join(words[index][-_LINE_LENGTH:] for index in indexes), "".join(words[indexes[-1] + 1 :])
+        lines, rest = "".join(runs[index][-_LINE_LENGTH:] for index in indexes), "".join(runs[indexes[-1] + 1 :])
         for start in range(min(len(rest), _LAST_LINE_DISTANCE_MAX) + 1):
             yield lines + rest[start : start + _LINE_LENGTH]
 

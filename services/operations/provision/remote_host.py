@@ -116,10 +116,8 @@ class RemoteHost:
         if done.returncode != command.SSH_FAILED or not self.target:
             raise FailedPrecondition(f"{self}: {reason}")
         failure = Unavailable(f"{'lost the connection to' if has_started else 'cannot connect to'} {self}: {reason}")
-        for hint in command.suggest_login_fixes(self.target, reason):
+        for hint in (*command.suggest_login_fixes(self.target, reason), *sharing.suggest_rate_limit(reason)):
             failure.add_note(hint)
-        if sharing.REFUSED in reason:
-            failure.add_note(sharing.RATE_LIMIT_HINT)
         raise failure
 
     def _run(self, build_command: Callable[..., list[str]], data: bytes) -> subprocess.CompletedProcess[bytes]:

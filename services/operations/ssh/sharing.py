@@ -4,8 +4,8 @@ Firewalls limit connections: ``ufw limit ssh`` rejects the sixth in 30 seconds. 
 
 Invariants:
 
-- A connection and its socket don't outlive this process, even if it is killed. ``ControlPersist`` can't ensure that,
-  and it also discards the errors of a jump host.
+- A connection and its socket don't outlive this process, even if it is killed. ssh's own persistent connections can't
+  ensure that, and they also discard the errors of a jump host.
 - If a connection fails later, or the server rejects another session on it, ssh logs in separately.
 """
 
@@ -20,13 +20,13 @@ from pathlib import Path
 
 from swarmbus.kit.runtime.clock import SystemClock
 
-REFUSED = "Connection refused"
-RATE_LIMIT_HINT = (
+_REJECTED = "Connection refused"
+_RATE_LIMIT_HINT = (
     "if a login has just worked, the likely cause is a rate limit such as `ufw limit ssh`: try again in 30 seconds"
 )
 TIMED_OUT = "the ssh login timed out"
-REFUSAL_DELAY_S = 11.0
-"""The time between attempts after a refusal. ufw counts rejected attempts too, so faster ones would never get through."""
+RETRY_DELAY_S = 11.0
+"""The time between attempts after a rejected connection. ufw counts those too, so faster ones would all fail."""
 CONNECTIONS_MAX = 64
 """Each has three processes and two descriptors. Further hosts get a connection for each ssh process."""
 _POLL_S = 0.005
@@ -73,8 +73,8 @@ class _Connection:
         """Whether a new login should replace this one."""
         if self._was_ready:
             return not self._socket.exists()
-        if REFUSED in self._failure:
-            return SystemClock().monotonic() >= self._started_at + REFUSAL_DELAY_S
+        if _REJECTED in self._failure:
+            return SystemClock().monotonic() >= self._started_at + RETRY_DELAY_S
         return bool(self._failure) or self._process.poll() is not None
 
     def wait_for_login(self, timeout_s: float | None) -> str:
@@ -109,7 +109,8 @@ _SCOPES: list[dict[Hashable, _Connection]] = []
 @contextmanager
 def share_connections() -> Iterator[None]:
     """Share connections until the block exits. Outside such a block, each ssh process has its own."""
-    _SCOPES.append(connections := {})
+    connections: dict[Hashable, _Connection] = {}
+    _SCOPES.append(connections)
     try:
         yield
     finally:
@@ -137,3 +138,8 @@ def get_options(key: Hashable) -> tuple[str, ...]:
     with _LOCK:
         connection = _SCOPES[-1].get(key) if _SCOPES else None
     return () if connection is None else ("-oControlMaster=no", *connection.path_option)
+
+
+def suggest_rate_limit(errors: str) -> list[str]:
+    """Return a hint if ssh's errors may come from a rate limit. A stopped server causes the same ones."""
+    return [_RATE_LIMIT_HINT] if _REJECTED in errors else []

@@ -212,7 +212,7 @@ def test_shared_connection_is_removed_when_command_is_killed(host: Host) -> None
     wait_until(lambda: not path.parent.exists(), "ssh has exited, and its directory is removed")
 
 
-def test_refused_connection_names_rate_limit_and_is_not_retried_immediately(host: Host) -> None:
+def test_rejected_connection_names_rate_limit_and_is_not_retried_immediately(host: Host) -> None:
     host.configure_client(f"Port {(port := free_port())}", "ConnectTimeout 1")
     with ExitStack() as stack:
         for action in (host.inspect, host.list_nodes):

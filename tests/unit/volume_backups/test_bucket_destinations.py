@@ -52,7 +52,8 @@ def test_s3_destination_keeps_its_meaning_when_dns_changes(
 
 @pytest.mark.parametrize(("file", "check"), [(restic.KNOWN_HOSTS, "yes"), ("known_hosts", "accept-new")])
 def test_sftp_destination_verifies_host_key(tmp_path: Path, file: str, check: str) -> None:
-    (tmp_path / file).touch()
+    (tmp_path / file).touch(0o600)
+    (tmp_path / file).write_text("host key\n")
     variables = {CACHE: str(tmp_path), "SWARMBUS_SECRETS_DIR": str(tmp_path)}
     command = restic.ResticRepository("data", "sftp://127.0.0.1/b", None, variables)._build_command(["backup"])
     assert {f"UserKnownHostsFile={tmp_path / file}", f"StrictHostKeyChecking={check}"} <= {*command[2].split()}

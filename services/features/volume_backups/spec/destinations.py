@@ -19,7 +19,7 @@ STORE_VOLUME: Final = "@volume"
 _LOGIN: Final = r"(?:(?P<user>[^@/:\s-][^/:\s]*)@)?(?P<host>\[[0-9a-fA-F:.]+\]|[^@/:\s\[-][^@/:\s]*)"
 _SFTP_URL: Final = re.compile(rf"(?:sftp|ssh)://{_LOGIN}(?::(?P<port>\d+))?(?P<path>/\S+)")
 # The form of scp and restic. Callers append /NAME, so an empty path would become absolute. A path that starts like a
-# port or like the rest of a password is a mistake. restic gets a URL, in which %, ?, and # are special.
+# port or like the rest of a password is an error. restic gets a URL, in which %, ?, and # are special.
 _SFTP_SHORT: Final = re.compile(
     rf"(?:sftp:|(?=[^/:]+@)){_LOGIN}:(?!\d+(?:[/:]|$)|[^/]*@|~[^/]|/*$)(?P<path>[^\s%?#]+)(?P<port>)"
 )
@@ -179,12 +179,12 @@ def format_retention(flags: Sequence[str]) -> str:
 
 def hide_destination(text: str, where: str) -> str:
     """Replace each token with a destination's server or last directory, which restic and ssh write in several forms."""
-    match parse_destination(where):
-        case SftpDestination(host=host, path=path) | NodeDestination(node=host, path=path):
-            pass
-        case S3Destination(server=server, path=path):
-            host = server.rpartition("/")[2].rpartition("@")[2].partition(":")[0]
-    directory = path.rpartition("/")[2]
+    destination = parse_destination(where)
+    if isinstance(destination, S3Destination):
+        host = destination.server.rpartition("/")[2].rpartition("@")[2].partition(":")[0]
+    else:
+        host = destination.host if isinstance(destination, SftpDestination) else destination.node
+    directory = destination.path.rpartition("/")[2]
 
     def is_location(token: str) -> bool:
         names = token.translate(_SEPARATORS).split()  # A bucket can be the first label of the server's name.
