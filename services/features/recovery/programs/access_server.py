@@ -27,7 +27,7 @@ from swarmbus.features.volume_backups.programs import restic_rest_server as rest
 from swarmbus.features.volume_backups.programs.cluster_login import LOG_IN, PRUNE
 from swarmbus.features.volume_backups.programs.restic import CLUSTER_MAINTENANCE_SIZE, ResticRepository, name_directory
 from swarmbus.features.volume_backups.records import RECOVERY_KEY
-from swarmbus.features.volume_backups.spec.destinations import S3Destination, SftpDestination
+from swarmbus.features.volume_backups.spec.destinations import Destination, S3Destination, SftpDestination
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.storage.volume_copies import CACHE
 from swarmbus.kit.runtime.clock import SystemClock
@@ -55,7 +55,7 @@ class AccessServer(LoopbackServer):
         self._grants_file = directory / GRANTS_FILE
         self._environment = {**environment, CACHE: str(directory / "cache")}
         self._lock = threading.Lock()
-        self._storages: dict[str, tuple[Storage, ResticRepository]] = {}
+        self._storages: dict[Destination, tuple[Storage, ResticRepository]] = {}
         """The repository owns the descriptors that the command of ssh names."""
         self._repositories: dict[tuple[str, str], GuardedRepository] = {}
         super().__init__(port, _Handler)
@@ -83,11 +83,12 @@ class AccessServer(LoopbackServer):
 
     def get_repository(self, where: str, name: str) -> GuardedRepository:
         with self._lock:
-            if where not in self._storages:
-                direct = self.open_directly(where, name)
-                self._storages[where] = _open_storage(direct), direct
             if (where, name) not in self._repositories:
-                storage, directory = self._storages[where][0], name_directory(self.data_key, name)
+                # One address can have repositories in two directories (``ResticRepository._resolve_sftp``).
+                direct = self.open_directly(where, name)
+                if direct.destination not in self._storages:
+                    self._storages[direct.destination] = _open_storage(direct), direct
+                storage, directory = self._storages[direct.destination][0], name_directory(self.data_key, name)
                 self._repositories[where, name] = GuardedRepository(storage, directory, name, self.data_key)
             return self._repositories[where, name]
 

@@ -192,6 +192,7 @@ class ResticRepository:
         self._has_new_meaning = False
         """For an address with two meanings: whether it starts with a bucket, or is relative to the home directory."""
         self._hint = ""
+        self._stall_s = stall_s
         self.destination = parse_destination(where)
         self.environment["RESTIC_REPOSITORY"] = self._login.url if self._login else self._build_repository_url(port)
         self._check_record = self._cache / f"{self.directory_name}.check"
