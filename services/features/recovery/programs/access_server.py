@@ -140,6 +140,8 @@ class _Handler(RangeRequestHandler):
             status, body, headers = self._run(login, kind, name, content)
         except OSError as error:
             self._reject(_STATUS_BY_ERROR.get(error.errno or 0, HTTPStatus.BAD_GATEWAY), error.strerror or str(error))
+        except SwarmError as error:
+            self._reject(HTTPStatus.BAD_GATEWAY, str(error))
         except ValueError as error:
             self._reject(HTTPStatus.FORBIDDEN, str(error))  # restic would repeat a bad request.
         else:

@@ -262,9 +262,12 @@ class ResticRepository:
         arguments += ["-o", f"ConnectTimeout={round(STALL_S)}"]
         # Servers limit the rate and the number of logins, so a task's commands share one. A socket's path must be short.
         directory = os.open(".", os.O_RDONLY)
+        files = [each.read_bytes() for each in (self._secrets / SSH_KEY, given) if each.exists()]
+        identity = msgspec.json.encode((destination.user, destination.host, destination.port, files))
+        socket_name = hashlib.sha256(identity).hexdigest()[:32]
         weakref.finalize(self, os.close, directory)
         arguments += ["-o", "ControlMaster=auto", "-o", f"ControlPersist={_SSH_IDLE_S}"]
-        arguments += ["-o", f"ControlPath={_format_descriptor_path(directory)}/.ssh-%C"]
+        arguments += ["-o", f"ControlPath={_format_descriptor_path(directory)}/.ssh-{socket_name}"]
         if (self._secrets / SSH_KEY).exists():
             arguments += ["-i", self._prepare_ssh_file(self._secrets / SSH_KEY), "-o", "IdentitiesOnly=yes"]
         login = f"{destination.user}@{destination.host}" if destination.user else destination.host
