@@ -24,6 +24,11 @@ from tests.support.third_party.restic_versions import find_restic
 pytestmark = pytest.mark.ci
 
 
+@pytest.fixture(autouse=True)
+def task_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # ssh leaves its socket there.
+
+
 def build_repository(base: Path, where: str, secrets: dict[str, str], stall_s: float = STALL_S) -> ResticRepository:
     directory = Path(mkdtemp(dir=base))
     for name, value in {RECOVERY_KEY: "key", **secrets}.items():
