@@ -23,6 +23,7 @@ from swarmbus.features.volume_backups.workflows import restore
 from swarmbus.features.volume_backups.workflows.jobs import (
     list_backup_jobs,
     spares_other_snapshots,
+    with_request,
 )
 from swarmbus.features.volume_backups.workflows.settings import format_settings, get_job_settings
 from swarmbus.features.volume_moves.system_tasks import RECEIVE, MoveReceive
@@ -138,7 +139,9 @@ def test_backup_update_preserves_changes_made_with_service_update(served: Served
     )
     served.call(lambda server: server.commit(build_update_op(replace(service, spec=spec))))
     back_up(capsys, "--to s3://host/bucket --schedule '0 3 * * *'")
-    assert job(served).spec == replace(spec, task=replace(spec.task, force_update=task.force_update + 1))
+    updated = job(served).spec
+    forced = replace(spec, task=replace(spec.task, force_update=task.force_update + 1))
+    assert updated == with_request(forced, updated.task.container.env[-1].partition("=")[2])
 
 
 def test_stack_deploy_changes_only_backup_settings_that_stack_file_specifies(
