@@ -83,7 +83,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
         server = stack.enter_context(AccessServer(0, tmp_path, {**os.environ, "SWARMBUS_SECRETS_DIR": str(secrets)}))
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         stack.callback(server.shutdown)
-        yield Cluster(tmp_path, f"{to}/c1", server)
+        yield Cluster(tmp_path, f"{to}/my%20backups/./c1", server)
 
 
 @pytest.mark.parametrize("cluster", ["s3", "sftp"], indirect=True)
@@ -118,12 +118,14 @@ def test_worker_reads_only_its_repository_and_deletes_no_backup(cluster: Cluster
 
     before, own = list_files(), cluster.open()
     (cluster.directory / "password").write_text("other")
+    full = direct.list_complete_snapshots()[0].id
     forged = ("backup", "--host", "data", str(cluster.volume / "file"), "--time")
     for command in (
         ("forget", saved),
         ("key", "add", "--new-password-file", str(cluster.directory / "password")),
         ("repair", "index", "--read-all-packs"),
         ("tag", "--add", "swarmbus-pending", saved),
+        ("backup", "--host=data:markers", f"--tag=swarmbus-complete-{full},swarmbus-instant-1", str(cluster.volume)),
         (*forged, "2020-01-01 00:00:00"),
         (*forged, "2099-01-01 00:00:00"),
     ):

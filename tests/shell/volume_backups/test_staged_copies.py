@@ -6,19 +6,23 @@ import mmap
 import os
 import random
 import shutil
+import subprocess
+import sys
 import time
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 
 import pytest
 
 from swarmbus.agent.shell.staged_copies import LIFETIME_S, remove_unused_copies
+from swarmbus.features.volume_backups.programs import staging
 from swarmbus.features.volume_backups.programs.staging import locate_staging, open_staged_copy
 from swarmbus.features.volume_backups.programs.staging_rounds import StagingRounds
 from tests.support.hosts import small_disk
 from tests.support.oracles import file_trees
 from tests.support.oracles.invariant_writers import UNPAUSED_KINDS, check_copy, run_writer
 from tests.support.seeds import SEED
+from tests.support.waiting import wait_until
 
 
 def stage(volume: Path) -> Path:
@@ -36,6 +40,39 @@ def test_busy_writer_is_copied_at_one_instant_without_pause(tmp_path: Path, kind
         for _ in range(3):
             check_copy(kind, stage(tmp_path / "data"))
         assert writer.poll() is None
+
+
+def test_record_that_is_rewritten_after_it_was_appended_is_noticed(tmp_path: Path) -> None:
+    (volume := tmp_path / "data").mkdir()
+    script = """import itertools, os, time
+queue, log = (os.open(each, os.O_WRONLY | os.O_CREAT) for each in ("queue", "log"))
+for at in itertools.count():
+    os.pwrite(queue, b"P", at); time.sleep(0.001); os.write(log, b"x"); os.pwrite(queue, b"D", at)"""
+    with subprocess.Popen((sys.executable, "-c", script), cwd=volume) as writer, ExitStack() as stack:
+        stack.callback(writer.kill)
+        wait_until((volume / "log").exists, "the writer has started")
+        for _ in range(8):
+            with open_staged_copy(volume, locate_staging(volume, tmp_path)) as staged:
+                if StagingRounds(staged).run_unpaused():
+                    queue, log = ((staged.directory / each).read_bytes() for each in ("queue", "log"))
+                    assert queue.count(b"D") <= len(log)
+
+
+def test_copy_stops_when_others_have_used_the_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (volume := tmp_path / "data").mkdir()
+    (volume / "video").write_bytes(b"x" * (4 << 20))
+    disk = shutil.disk_usage(tmp_path)
+    monkeypatch.setattr(staging, "_clone", lambda *_: False)
+    monkeypatch.setattr(
+        shutil,
+        "disk_usage",
+        lambda _: disk._replace(free=0) if any(tmp_path.glob("staging/**/tree/data/video")) else disk,
+    )
+    with (
+        pytest.raises(OSError, match="more free space"),
+        open_staged_copy(volume, locate_staging(volume, tmp_path)) as x,
+    ):
+        StagingRounds(x)
 
 
 @pytest.mark.parametrize("user", [nullcontext, file_trees.unprivileged])

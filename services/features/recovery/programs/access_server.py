@@ -12,7 +12,7 @@ import threading
 from base64 import b64decode
 from collections import defaultdict
 from collections.abc import Mapping
-from contextlib import nullcontext
+from contextlib import ExitStack
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -27,7 +27,7 @@ from swarmbus.features.volume_backups.programs import restic_rest_server as rest
 from swarmbus.features.volume_backups.programs.cluster_login import LOG_IN, PRUNE
 from swarmbus.features.volume_backups.programs.restic import CLUSTER_MAINTENANCE_SIZE, ResticRepository, name_directory
 from swarmbus.features.volume_backups.records import RECOVERY_KEY
-from swarmbus.features.volume_backups.spec.destinations import Destination, S3Destination, SftpDestination
+from swarmbus.features.volume_backups.spec.destinations import Destination, S3Destination, SftpDestination, decode_path
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.storage.volume_copies import CACHE
 from swarmbus.kit.runtime.clock import SystemClock
@@ -36,7 +36,7 @@ FILE_BYTES_MAX: Final = 160 << 20
 """restic's largest pack size, and a margin."""
 _SMALL_BYTES: Final = 1 << 20
 _TRANSFERS_MAX: Final = 4
-"""The number of large files that the server has in memory for each node."""
+"""The number of large files that the server has in memory for each node. Three nodes can transfer that many at once."""
 _RANGE: Final = re.compile(r"bytes=(\d{1,20})-(\d{0,20})")
 _STATUS_BY_ERROR: Final = {**rest.STATUS_BY_ERROR, errno.ENOENT: HTTPStatus.NOT_FOUND}
 
@@ -52,12 +52,14 @@ class AccessServer(LoopbackServer):
     def __init__(self, port: int, directory: Path, environment: Mapping[str, str]) -> None:
         self.data_key = Path(environment["SWARMBUS_SECRETS_DIR"], RECOVERY_KEY).read_text().strip()
         self.transfers = defaultdict[str, threading.Semaphore](lambda: threading.Semaphore(_TRANSFERS_MAX))
+        self.all_transfers, self.prune_lock = threading.Semaphore(3 * _TRANSFERS_MAX), threading.Lock()
         self._grants_file = directory / GRANTS_FILE
         self._environment = {**environment, CACHE: str(directory / "cache")}
         self._lock = threading.Lock()
         self._storages: dict[Destination, tuple[Storage, ResticRepository]] = {}
         """The repository owns the descriptors that the command of ssh names."""
-        self._repositories: dict[tuple[str, str], GuardedRepository] = {}
+        self._repositories: dict[tuple[Destination, str], GuardedRepository] = {}
+        self._located: dict[tuple[str, str], GuardedRepository] = {}
         super().__init__(port, _Handler)
 
     def server_close(self) -> None:
@@ -81,16 +83,20 @@ class AccessServer(LoopbackServer):
     def open_directly(self, where: str, name: str) -> ResticRepository:
         return ResticRepository(name, where, None, self._environment)
 
+    def forget_location(self, where: str, name: str) -> None:
+        self._located.pop((where, name), None)
+
     def get_repository(self, where: str, name: str) -> GuardedRepository:
+        """Return a repository in the place where restic finds it. That can change if the address has two meanings."""
         with self._lock:
-            if (where, name) not in self._repositories:
-                # One address can have repositories in two directories (``ResticRepository._resolve_sftp``).
-                direct = self.open_directly(where, name)
-                if direct.destination not in self._storages:
-                    self._storages[direct.destination] = _open_storage(direct), direct
-                storage, directory = self._storages[direct.destination][0], name_directory(self.data_key, name)
-                self._repositories[where, name] = GuardedRepository(storage, directory, name, self.data_key)
-            return self._repositories[where, name]
+            if (found := self._located.get((where, name))) is not None:
+                return found
+            direct = self.open_directly(where, name)
+            if (key := direct.destination) not in self._storages:
+                self._storages[key] = _open_storage(direct), direct
+            new = GuardedRepository(self._storages[key][0], direct.directory_name, name, self.data_key)
+            found = self._located[where, name] = self._repositories.setdefault((key, name), new)
+            return found
 
 
 def _open_storage(direct: ResticRepository) -> Storage:
@@ -98,7 +104,7 @@ def _open_storage(direct: ResticRepository) -> Storage:
     if isinstance(direct.destination, SftpDestination):
         from swarmbus.features.recovery.programs.sftp_storage import SftpStorage  # noqa: PLC0415
 
-        return SftpStorage(direct.destination.path, direct.build_ssh_command(), direct.environment)
+        return SftpStorage(decode_path(direct.destination), direct.build_ssh_command(), direct.environment)
     from swarmbus.features.recovery.programs.s3_storage import S3Storage  # noqa: PLC0415
 
     assert isinstance(direct.destination, S3Destination), "a cluster's backups aren't on one of its nodes"
@@ -118,6 +124,7 @@ class _Handler(RangeRequestHandler):
         elif not (size.isascii() and size.isdigit()) or int(size) > FILE_BYTES_MAX:
             self._reject(HTTPStatus.FORBIDDEN, "the file is too large")
         elif self.path == LOG_IN:
+            self.server.forget_location(login.where, login.name)
             self.reply(HTTPStatus.OK, name_directory(self.server.data_key, login.name).encode())
         elif self.command not in {"GET", "HEAD"} and not login.grant.can_append:
             self._reject(HTTPStatus.FORBIDDEN, "this node may only read the repository")
@@ -126,7 +133,10 @@ class _Handler(RangeRequestHandler):
         elif (found := rest.REQUEST_PATH.fullmatch(self.path.partition("?")[0])) and found[3] in {None, *rest.KINDS}:
             kind, name = found[2] or found[3] or "", found[4] or ""
             is_large = int(size) > _SMALL_BYTES or (kind == "data" and self.command == "GET")
-            with self.server.transfers[login.grant.node_id] if is_large else nullcontext():
+            with ExitStack() as slots:
+                if is_large:
+                    slots.enter_context(self.server.transfers[login.grant.node_id])
+                    slots.enter_context(self.server.all_transfers)
                 self._serve_file(login, kind, name, self.rfile.read(int(size)), int(size))
         else:
             self._reject(HTTPStatus.NOT_FOUND, "no such file")
@@ -179,7 +189,9 @@ class _Handler(RangeRequestHandler):
 
     def _prune(self, login: _Login) -> None:
         try:
-            self.server.open_directly(login.where, login.name).prune(f"--max-repack-size={CLUSTER_MAINTENANCE_SIZE}")
+            with self.server.prune_lock:  # The jobs prune at the same times, and each restic needs much memory.
+                direct = self.server.open_directly(login.where, login.name)
+                direct.prune(f"--max-repack-size={CLUSTER_MAINTENANCE_SIZE}")
         except SwarmError as error:
             self._reject(HTTPStatus.BAD_GATEWAY, str(error))
         else:

@@ -16,9 +16,9 @@ from urllib.request import getproxies_environment, proxy_bypass_environment  # t
 import urllib3
 from minio import Minio
 from minio.credentials import providers
-from minio.error import MinioException, S3Error, ServerError
+from minio.error import InvalidResponseError, MinioException, S3Error, ServerError
 
-from swarmbus.features.volume_backups.spec.destinations import S3Destination
+from swarmbus.features.volume_backups.spec.destinations import S3Destination, decode_path
 
 _TIMEOUT: Final = urllib3.Timeout(connect=10, read=120)
 _CONNECTIONS: Final = 16
@@ -32,19 +32,25 @@ class _Client(Minio):
         """Like restic, don't need the permission to read a bucket's location. An error often names the region."""
         try:
             return super()._get_region(bucket_name)
-        except S3Error as error:
-            if bucket_name is None or error.code == "NoSuchBucket":
+        except (S3Error, InvalidResponseError, ServerError) as error:
+            status, text = _describe_response(error)
+            found = re.search(r"<Region>([\w-]+)<|x-amz-bucket-region': '([\w-]+)", text, re.IGNORECASE)
+            if bucket_name is None or not (found or status in {400, 403, 405, 501}):
                 raise
-            found = re.search(r"<Region>([\w-]+)<", error.response.data.decode(errors="replace"))
-            region = found[1] if found else error.response.headers.get("x-amz-bucket-region", "us-east-1")
-            return self._region_map.setdefault(bucket_name, region)
+            return self._region_map.setdefault(bucket_name, found[1] or found[2] if found else "us-east-1")
+
+
+def _describe_response(error: S3Error | InvalidResponseError | ServerError) -> tuple[int, str]:
+    if isinstance(error, S3Error):
+        return error.response.status, f"{error.response.data!r} {dict(error.response.headers)}"
+    return error.status_code if isinstance(error, ServerError) else error._code, str(error)
 
 
 class S3Storage:
     def __init__(self, destination: S3Destination, environment: Mapping[str, str]) -> None:
         os.environ.update(environment)  # The providers of credentials and OpenSSL read only that.
         server = urlsplit(destination.server)
-        self._bucket, _, prefix = destination.path.partition("/")
+        self._bucket, _, prefix = decode_path(destination).partition("/")
         self._prefix = f"{prefix}/" if prefix else ""
         with _translate_errors():
             self._pool = _build_pool(server.scheme, server.netloc)
@@ -126,9 +132,8 @@ def _find_credentials() -> providers.Provider:
 def _translate_errors() -> Iterator[None]:
     try:
         yield
-    except S3Error as error:
-        raise OSError(_ERRORS.get(error.response.status, errno.EIO), error.message) from None
-    except ServerError as error:
-        raise OSError(_ERRORS.get(error.status_code, errno.EIO), str(error)) from None
+    except (S3Error, InvalidResponseError, ServerError) as error:
+        cause = f"{error.code}: {error.message}" if isinstance(error, S3Error) else str(error)
+        raise OSError(_ERRORS.get(_describe_response(error)[0], errno.EIO), cause[:300]) from None
     except (MinioException, urllib3.exceptions.HTTPError, ValueError, SyntaxError, OSError) as error:
         raise OSError(errno.EIO, str(getattr(error, "reason", error))) from None

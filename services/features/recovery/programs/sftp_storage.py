@@ -21,6 +21,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 
 _SESSIONS_MAX: Final = 6
 """By default, OpenSSH allows ten on a connection, and the leader's requests need some."""
+_PIECE_BYTES: Final = 32 << 10
 _TIMEOUT_S: Final = 120.0
 _LOGIN_PAUSE_S: Final = 10.0
 """A firewall that limits the rate of logins also counts those that it rejects."""
@@ -77,8 +78,11 @@ class SftpStorage:
     def read(self, path: str, start: int = 0, length: int = 0) -> bytes:
         def read_range(session: SFTPClient, path: str) -> bytes:
             with session.open(path) as file:
-                rest = (file.stat().st_size or 0) - start
-                return b"".join(file.readv([(start, min(length or rest, rest))])) if rest > 0 else b""
+                size = file.stat().st_size or 0
+                end = min(start + length, size) if length else size
+                # paramiko needs quadratic time to assemble one large range.
+                pieces = [(each, min(_PIECE_BYTES, end - each)) for each in range(start, end, _PIECE_BYTES)]
+                return b"".join(file.readv(pieces)) if pieces else b""
 
         return self._run(read_range, path)
 

@@ -29,6 +29,7 @@ from swarmbus.features.recovery.records import (
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
+from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.text import decode_bytes
@@ -76,6 +77,12 @@ async def fetch_credentials(context: Context, secrets: Mapping[str, str]) -> dic
 
 async def store_keys(context: Context, master_key: str) -> None:
     """Store both keys. Raises InvalidArgument if a service uses another secret that has the name of one."""
+    is_first = await fetch_settings(context) is None
+    for node in filter(is_outdated, await context.list_nodes() if is_first else ()):
+        raise FailedPrecondition(
+            f"cannot set up backups while node {node.name} runs version 0.5.0",
+            hint="finish the upgrade with `swarmctl node upgrade`",
+        )
     for secret in await context.client.secrets.list():
         # A user can have created and mounted a secret with this name, and a rotation would deliver the key to its tasks.
         is_key = (
@@ -83,7 +90,7 @@ async def store_keys(context: Context, master_key: str) -> None:
         )
         if is_key and SYSTEM_SECRET_LABEL not in secret.spec.annotations.labels:
             await context.client.secrets.remove(secret.id)
-    if await fetch_settings(context) is None:  # Otherwise, the leader creates it once no node runs 0.5.0.
+    if is_first:  # Otherwise, the leader creates it once no node runs 0.5.0.
         with suppress(AlreadyExists):
             await context.client.secrets.create(ACCESS_SECRET_SPEC)
     await store_secrets(context, {MASTER_KEY_SECRET: master_key, DATA_KEY_SECRET: derive_data_key(master_key)})

@@ -84,7 +84,7 @@ PENDING: Final = "swarmbus-pending"
 _COMPLETE: Final = "swarmbus-complete-"
 """Tag prefix of a marker snapshot that records a pending snapshot as complete. The pending snapshot's ID follows it.
 
-The marker's other tags apply to that snapshot.
+The marker's verdict on consistency applies to that snapshot.
 """
 _DAMAGED: Final = "swarmbus-damaged"
 """Tag of a marker snapshot that records a failed integrity check."""
@@ -581,9 +581,10 @@ class ResticRepository:
 def group_snapshots(listed: Sequence[Snapshot], name: str, *, is_partial: bool) -> SnapshotListing:
     own = sorted((each for each in listed if each.hostname == name), key=lambda each: each.created_at)
     markers = [(each.tags[0], each) for each in listed if each.hostname == name + _MARKER_SUFFIX and each.tags]
-    recorded = {tag: tuple(each.tags or ())[1:] for tag, each in markers}
+    verdicts = {records.CONSISTENT, records.INCONSISTENT}  # Another tag could change a backup's time or branch.
+    recorded = {tag: tuple(verdicts.intersection(each.tags or ())) for tag, each in markers}
     for index, each in enumerate(own):
-        if added := recorded.get(_COMPLETE + each.id):
+        if (added := recorded.get(_COMPLETE + each.id)) and PENDING in (each.tags or ()):
             own[index] = msgspec.structs.replace(each, tags=(*(each.tags or ()), *added))
     backups = [each for each in own if PENDING not in (each.tags or ()) or _COMPLETE + each.id in recorded]
     in_use = {_DAMAGED, *(_COMPLETE + each.id for each in backups)}

@@ -20,7 +20,7 @@ import posixpath
 import shutil
 import stat
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from math import inf
 from pathlib import Path
@@ -44,6 +44,7 @@ COLD_S: Final = 3600.0
 _RESERVED_BYTES: Final = (64 << 20, 1 << 30)
 """The limits of the space that a copy leaves for the tasks and for Raft. Between them, that is 2% of the disk."""
 _BLOCK_BYTES: Final = 128 << 10
+_CHECK_BYTES: Final = 1 << 20
 _SETTLE_NS: Final = 10**9
 """A write gets its timestamp before its data arrives, so a copy that is made this soon afterward is compared again."""
 _WRITE_AND_WAIT: Final = 7
@@ -107,6 +108,7 @@ class StagedCopy:
             stored = msgspec.convert(json.loads(self._index_file.read_bytes()), _Index)
             self.index = stored if stored.identity == identity else self.index
         self._can_clone = False
+        self._unchecked_bytes = 0
         self._cold_before_ns = -inf
         self._twins: dict[Entry, str] = {}
         """A path of each staged file whose original has several links."""
@@ -202,6 +204,13 @@ class StagedCopy:
         needed_bytes += min(max(disk.total // 50, _RESERVED_BYTES[0]), _RESERVED_BYTES[1])
         if needed_bytes > disk.free:
             raise OSError(errno.ENOSPC, f"the disk needs {format_size(needed_bytes - disk.free)} more free space")
+
+    def _count_written(self, size: int) -> None:
+        """Keep checking the space, which other jobs and the tasks also use."""
+        self._unchecked_bytes += size
+        if self._unchecked_bytes >= _CHECK_BYTES:
+            self._unchecked_bytes = 0
+            self._require_space(0)
 
     def copy(self, path: str, entry: Entry | None, limits: Limits, *, may_grow: bool = False) -> bool:
         """Copy or remove one entry, and return whether the original was still as expected.
@@ -299,7 +308,9 @@ class StagedCopy:
                     # Once a mapped page is written back, the next write to it changes the file's timestamps again.
                     call_libc("sync_file_range", original.fileno(), 0, 0, _WRITE_AND_WAIT)
                 if not (self._can_clone and may_clone and _clone(original.fileno(), copy.fileno(), entry.size)):
-                    is_extended = _update_blocks(original.fileno(), copy.fileno(), entry.size, limits.deadline)
+                    is_extended = _update_blocks(
+                        original.fileno(), copy.fileno(), entry.size, limits.deadline, self._count_written
+                    )
         else:
             os.mknod(target, entry.mode, os.fstat(source).st_rdev)
         _copy_metadata(source, target, entry.mode, entry.modified_ns)
@@ -328,7 +339,7 @@ def _clone(source: int, target: int, size: int) -> bool:
     return False
 
 
-def _update_blocks(source: int, target: int, size: int, deadline: float) -> bool:
+def _update_blocks(source: int, target: int, size: int, deadline: float, count: Callable[[int], None]) -> bool:
     """Make a file equal to the start of another, and return whether it was only extended. Holes remain holes."""
     old_size, offset = os.fstat(target).st_size, 0
     is_extended, is_sparse = old_size <= size, os.fstat(source).st_blocks * 512 < size
@@ -342,6 +353,7 @@ def _update_blocks(source: int, target: int, size: int, deadline: float) -> bool
         new, old = os.pread(source, length, offset), os.pread(target, length, offset)
         if new != old:
             is_extended = is_extended and new.startswith(old[: max(0, old_size - offset)])
+            count(len(new))
             if os.pwrite(target, new, offset) < len(new):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         offset += length

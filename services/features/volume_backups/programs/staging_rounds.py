@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import os
 import posixpath
+import stat
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from math import inf
 from typing import Final
 
+from swarmbus.addons.file_trees import proc_fd_path
 from swarmbus.features.volume_backups.core.instants import Cut, Instant, plan_cut
 from swarmbus.features.volume_backups.programs import sqlite_locks
+from swarmbus.features.volume_backups.programs.growing_files import FileTail
 from swarmbus.features.volume_backups.programs.sqlite_locks import LockedDatabase
 from swarmbus.features.volume_backups.programs.staging import Limits, StagedCopy
 from swarmbus.features.volume_backups.programs.volume_scans import (
@@ -53,6 +56,8 @@ class StagingRounds:
         """The SQLite databases that were seen changing, and whether they can be locked."""
         self._waited_s = 0.0
         """How long locks have made writers wait."""
+        self._tails: dict[str, FileTail] = {}
+        """The files that may be growing in this round."""
         self.conflicts: set[str] = set()
         scan = scan_volume(self._volume, {})
         self._before = scan.entries
@@ -96,7 +101,12 @@ class StagingRounds:
         before = {path: x for path, x in self._before.items() if path in scan.entries or path not in journals}
         cut = plan_cut(before, scan, instant, self._unstable)
         self._before = scan.entries
+        cut.growing.intersection_update(instant.sizes)
         self._staged.apply(cut, scan, instant.copied, Limits(instant.at_ns, deadline))
+        for path in cut.growing - cut.conflicts:
+            if not self._tails[path].matches(self._staged.directory / path):
+                cut.conflicts.add(path)
+                cut.unstable.add(path)
         for path in self._databases.keys() & instant.copied:
             staged = self._staged.index.entries.get(path)
             if staged is None or path not in scan.entries or not staged.has_inode_of(scan.entries[path]):
@@ -113,16 +123,13 @@ class StagingRounds:
 
     def _copy_databases(self, files: ExitStack) -> tuple[Instant, set[str]]:
         """Lock the databases, choose an instant, and copy them. Return that instant, and the conflicts."""
-        watched: dict[str, int] = {}
-        for path in [each for each in self._written if each not in self._unstable][-WATCHED_MAX:]:
-            with suppress(*GONE):
-                watched[path] = files.enter_context(open_entry(self._volume, path))
+        watched = self._tails = dict(self._open_tails(files))
         databases, deadline = self._lock_databases(files)
         if deadline < inf:
             # The lock is granted just after a commit, when a writer starts to add the file for its next transaction.
             time.sleep(min(self._waited_s / 2, _SETTLE_MAX_S))  # noqa: TID251 - lets the writer reach the lock
         at_ns, marks = self._mark_instant(
-            lambda: [*(os.fstat(each).st_size for each in watched.values()), *(x.read_wal_size() for x in databases)]
+            lambda: [*(each.measure() for each in watched.values()), *(x.read_wal_size() for x in databases)]
         )
         directories = {*self._directories, *(posixpath.dirname(each.path) for each in databases)}
         listed = {*list_directory(self._volume, each) for each in directories}
@@ -135,6 +142,21 @@ class StagingRounds:
         sizes = {path: size for path, size in zip(watched, marks, strict=False) if size is not None}
         copied = {each.path + suffix for each in databases for suffix in ("", *sqlite_locks.SUFFIXES)}
         return Instant(at_ns, sizes, listed, copied), conflicts
+
+    def _open_tails(self, files: ExitStack) -> Iterator[tuple[str, FileTail]]:
+        locked = {
+            path + x for path, can_lock in self._databases.items() if can_lock for x in ("", *sqlite_locks.SUFFIXES)
+        }
+        for path in [each for each in self._written if each not in self._unstable and each not in locked][
+            -WATCHED_MAX:
+        ]:
+            with suppress(*GONE), open_entry(self._volume, path) as entry:
+                if path in self._staged.index.entries and stat.S_ISREG(os.fstat(entry).st_mode):
+                    descriptor = os.open(proc_fd_path(entry), os.O_RDONLY | os.O_NONBLOCK)
+                    files.callback(os.close, descriptor)
+                    tail = FileTail(descriptor, self._staged.index.entries[path].size)
+                    tail.measure()
+                    yield path, tail
 
     def _lock_databases(self, files: ExitStack) -> tuple[list[LockedDatabase], float]:
         """Return the locked databases, and the time by which they must be released if they make writers wait."""

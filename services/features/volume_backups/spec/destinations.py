@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final
+from urllib.parse import unquote
 
 from msgspec.structs import replace
 
@@ -143,6 +145,11 @@ def format_restic_repository(destination: SftpDestination | S3Destination, name:
     login = f"{destination.user}@{host}" if destination.user else host
     # restic drops the first slash, so a path is absolute only if it has its own.
     return f"sftp://{login}:{destination.port}/{destination.path}/{name}"
+
+
+def decode_path(destination: SftpDestination | S3Destination) -> str:
+    """Return the directory that restic reads from the URL of ``format_restic_repository``."""
+    return re.sub("^//", "/", posixpath.normpath(unquote(destination.path)))
 
 
 KEEP_ALL: Final = "all"
