@@ -77,14 +77,14 @@ def _start(source: Path, idle_s: float, swarm: Swarm) -> dict[str, float]:
         node = swarm.joining(name) if swarm.nodes else swarm.node(name)
         node.source = source
         figures[f"{name}: ready"] = _started_s(node)
-        figures[f"{name}: processor"] = sum(map(_cpu_time_s, processes_of(node.state_dir)))
+        figures[f"{name}: processor"] = sum(map(measure_cpu_time_s, processes_of(node.state_dir)))
     time.sleep(idle_s)
     for name, node in swarm.nodes.items():
         figures[f"{name}: MiB"] = weight_mib(node)
     return figures
 
 
-def _cpu_time_s(pid: int) -> float:
+def measure_cpu_time_s(pid: int) -> float:
     """Return the CPU time of a process and its exited children."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")

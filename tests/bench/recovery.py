@@ -1,19 +1,22 @@
 """Measures the recovery of a destroyed cluster from MinIO, the lost commits, and the requests of an idle cluster.
 
-    python -m tests.bench.recovery [--gigabytes 1] [--idle 300] [--load 130]
+    python -m tests.bench.recovery [--gigabytes 1] [--idle 870] [--load 130]
+    python -m tests.bench.recovery --unchanged-volumes 20
 
 The benchmark needs root. The old node, the new node, and MinIO each have their own network namespace. The old node runs
 the reference workload with a managed database, which also has pgbench's tables. The new node is running but empty.
 
 - The baseline downloads an uncompressed ``pg_basebackup`` from MinIO, unpacks it, and runs PostgreSQL's recovery.
 - The recovery is the time from the start of ``backup recover`` until the site serves a page from its database.
-- Lost commits depend on the moment of the loss, so the benchmark also prints the highest age in ``backup status``.
-- MinIO counts the requests. The idle period is too short to include the daily uploads.
+- Lost commits depend on the moment of the loss, so the benchmark also prints the highest age of the copy.
+- MinIO counts the requests. A day's work is started early, by making the leader's status older.
+- ``--unchanged-volumes`` measures only the CPU time that all of a node's processes spend on checking such a volume.
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import hashlib
 import json
 import os
@@ -22,13 +25,24 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from swarmbus.client.client import Client
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.task_contract import PROGRAM, Program
+from swarmbus.features.recovery.messages import BackupReport
+from swarmbus.features.recovery.records import STATUS_NAME, Status, decode_record, encode_record
+from swarmbus.features.recovery.workflows.report import fetch_report
+from swarmbus.features.volume_backups.system_tasks import is_cluster_job
+from swarmbus.features.volume_backups.workflows.jobs import with_forced_upload
+from swarmbus.operations.context import CallbackReporter, Context
 from tests.bench._base_backup import CLOCK, SCALE_BYTES, TIMEOUT_S
 from tests.bench.databases import Bench
+from tests.bench.nodes import measure_cpu_time_s, processes_of
 from tests.support.clients.shop_orders import list_lost_orders, request, submit_orders
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
 from tests.support.nodes.database_cluster import DatabaseCluster, database_cluster
@@ -40,7 +54,8 @@ from tests.support.waiting import wait_until
 
 DATABASE = "shop_db"
 STORAGE_HOST = 1
-MONTH_S = 30 * 86400
+DAY_S = 86400
+MONTH_S = 30 * DAY_S
 BASELINE = """
 curl -sf --noproxy '*' "$1" | tar -x
 : >postgresql.conf
@@ -101,12 +116,69 @@ def measure_baseline(bench: Bench, storage: Storage) -> float:
         return CLOCK.monotonic() - started_at
 
 
-def measure_idle_requests(storage: Storage, idle_s: float) -> None:
+async def read_report(bench: Bench) -> BackupReport:
+    """Return the status without the check of ``backup status``, whose requests would be counted."""
+    async with Client(bench.manager.control_socket) as client:
+        return await fetch_report(Context(client, CallbackReporter(None)))
+
+
+def count_requests_during(storage: Storage, work: Callable[[], object]) -> float:
     time.sleep(15)  # sleep: MinIO caches its metrics for 10 seconds
     before = storage.count_requests()
-    time.sleep(idle_s)  # sleep: the measured period
-    count = storage.count_requests() - before
-    print(f"idle: {count:.0f} requests in {idle_s:.0f} s, {count * MONTH_S / idle_s:,.0f} a month (target: 544,000)")
+    work()
+    time.sleep(15)  # sleep: MinIO caches its metrics for 10 seconds
+    return storage.count_requests() - before
+
+
+def do_daily_work(bench: Bench, *steps: str) -> None:
+    with bench.manager.client() as client:
+
+        def read_status() -> Status:
+            return decode_record(client.resources.get(STATUS_NAME), Status)
+
+        status, started_at = read_status(), CLOCK.wall()
+        for job in (each for each in client.services.list() if is_cluster_job(each.spec)):
+            client.services.update(job.id, with_forced_upload)
+            wait_until(
+                lambda job=job: client.services.get(job.id).job_status.saved[-1].id != job.job_status.saved[-1].id,
+                "the upload",
+                TIMEOUT_S,
+            )
+        older = {each: replace(getattr(status, each), as_of=started_at - 7 * DAY_S) for each in steps}
+        client.resources.update(STATUS_NAME, lambda _: encode_record(replace(status, **older)))
+        bench.manager.kill_process("dispatcher")
+        wait_until(lambda: getattr(read_status(), steps[-1]).as_of > started_at, "the daily uploads", TIMEOUT_S)
+    bench.run("backup", "status")  # This does the daily verification.
+
+
+def measure_idle_requests(bench: Bench, storage: Storage, idle_s: float) -> None:
+    weekly = count_requests_during(storage, lambda: do_daily_work(bench, "images", "state", "pruning"))
+    daily = count_requests_during(storage, lambda: do_daily_work(bench, "images", "state"))
+    idle = count_requests_during(storage, lambda: time.sleep(idle_s - 15))  # sleep: the measured period
+    monthly = idle * MONTH_S / idle_s + 30 * (weekly + 6 * daily) / 7
+    print(f"idle: {idle:.0f} requests in {idle_s:.0f} s, and {daily:.0f} a day, or {weekly:.0f} with pruning")
+    print(f"idle: {monthly:,.0f} requests a month (target: 20,000)")
+
+
+def measure_unchanged_volumes(directory: Path, count: int) -> None:
+    def measure_minute() -> float:
+        time.sleep((30 - CLOCK.wall()) % 60)  # sleep: the checks start at each full minute
+        before = sum(map(measure_cpu_time_s, processes_of(cluster.manager.state_dir)))
+        time.sleep(59)  # sleep: the measured period
+        return sum(map(measure_cpu_time_s, processes_of(cluster.manager.state_dir))) - before
+
+    with database_cluster(directory / "old", spare_hosts=1) as cluster:
+        storage = Storage(cluster)
+        for name, value in CREDENTIALS.items():
+            cluster.swarmctl("secret", "create", name, "-", stdin=value)
+        mounts = (f"--mount=type=volume,source=v{number},target=/v{number}" for number in range(count))
+        script = 'for v in $(env | sed -n "s/^SWARMBUS_VOLUME_V.*=//p"); do (cd $v; seq 100 | xargs touch); done; exec sleep 9999'
+        cluster.swarmctl("service", "create", "--name=files", "--driver=process", *mounts, "--", "sh", "-c", script)
+        idle_s = measure_minute()
+        with run_minio(directory, storage.address, storage.wrapper) as bucket:
+            Bench(cluster, directory).run("backup", "enable", bucket, "--kit", str(directory / "kit"), *SECRETS)
+            costs_s = [round((measure_minute() - idle_s) / count, 3) for _ in range(6)]
+    print(f"an unchanged volume of 100 files: {costs_s} CPU seconds for each check (target: 0.05)")
 
 
 def destroy_under_load(bench: Bench, storage: Storage, load_s: float) -> dict[int, float]:
@@ -114,9 +186,9 @@ def destroy_under_load(bench: Bench, storage: Storage, load_s: float) -> dict[in
         started_at, before, age_s, copied_at = CLOCK.wall(), storage.count_requests(), 0.0, CLOCK.wall()
         while CLOCK.wall() < started_at + load_s:
             time.sleep(3)  # sleep: sampling interval
-            items = json.loads(bench.run("backup", "status", "--json"))["items"]
+            items = asyncio.run(read_report(bench)).items
             age_s = max(age_s, CLOCK.wall() - copied_at)
-            copied_at = next(each["as_of"] for each in items if each["name"] == DATABASE)
+            copied_at = max(started_at, *(each.as_of for each in items if each.name == DATABASE))
         bench.cluster.hosts.disconnect(0)
         count = storage.count_requests() - before
     bench.cluster.stop_tasks()
@@ -151,7 +223,8 @@ def measure_recovery(bench: Bench, storage: Storage, kit: Path, orders: dict[int
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--gigabytes", type=float, default=1.0)
-    parser.add_argument("--idle", type=float, default=300.0, metavar="SECONDS")
+    parser.add_argument("--idle", type=float, default=870.0, metavar="SECONDS")
+    parser.add_argument("--unchanged-volumes", type=int, default=0, metavar="COUNT")
     parser.add_argument("--load", type=float, default=130.0, metavar="SECONDS")
     arguments = parser.parse_args()
     os.environ["PATH"] = f"{sys.prefix}/programs/bin:{os.environ['PATH']}"  # `make test-deps` puts MinIO there.
@@ -161,13 +234,16 @@ def main() -> None:
         directory.chmod(0o711)
         for each in ("old", "new"):
             (directory / each).mkdir()
+        if arguments.unchanged_volumes:
+            measure_unchanged_volumes(directory, arguments.unchanged_volumes)
+            return
         with database_cluster(directory / "old", spare_hosts=1) as cluster:
             bench, storage = Bench(cluster, runtime), Storage(cluster)
             with run_minio(directory, storage.address, storage.wrapper) as bucket:
                 fill_cluster(bench, arguments.gigabytes)
                 baseline_s = measure_baseline(bench, storage)
                 print(f"backup enable: {bench.time('backup', 'enable', bucket, '--kit', str(kit), *SECRETS):.0f} s")
-                measure_idle_requests(storage, arguments.idle)
+                measure_idle_requests(bench, storage, arguments.idle)
                 orders = destroy_under_load(bench, storage, arguments.load)
         with database_cluster(directory / "new", spare_hosts=1) as cluster:
             storage = Storage(cluster)

@@ -229,6 +229,20 @@ GUARDS = (
         "unit/recovery/test_state_uploads.py",
     ),
     _guard(
+        "features/recovery/core/status.py",
+        "an unchanged volume stays current without evidence from the destination",
+        "min(item.as_of, max(item.uploaded_at, status.poll.as_of))",
+        "item.as_of",
+        "unit/recovery/test_enabled_backups.py::test_unchanged_copy_is_only_as_new_as_last_poll",
+    ),
+    _guard(
+        "features/recovery/workflows/inspector.py",
+        "the leader overlooks an emptied destination",
+        "if status.state.as_of and status.state.as_of > max(times, default=0.0):",
+        "if False:",
+        "unit/recovery/test_state_uploads.py",
+    ),
+    _guard(
         "features/recovery/workflows/state_store.py",
         "a worker can pass off an old cluster state as the newest",
         " or {(details.cluster_id, details.at), (parts[0].cluster_id, parts[0].at)} != {(cluster_id, at)}:",

@@ -8,6 +8,8 @@ Invariant: once the ``before`` hook has started, the ``after`` hook runs, even i
 restarts. A marker file in ``worker/copies`` records that the ``after`` hook is due until it has run. A background
 copy (``is_background_copy``) that is being stopped doesn't wait for a task in which to run the hook.
 
+A background copy without hooks starts no process while its volume is unchanged (``unchanged_volumes.py``).
+
 A backup of a changing volume can request a pause of the volume's writers (``volume_copy_pauses.py``).
 
 A backup with the ``stop`` option requires that the volume's writers are stopped, and the dispatcher stops them when the
@@ -21,6 +23,7 @@ it, they fail instead of waiting, because a service may be stopped until they fi
 from __future__ import annotations
 
 import asyncio
+import shutil
 from asyncio.subprocess import DEVNULL
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
@@ -38,6 +41,7 @@ from swarmbus.agent.drivers.process.task import ProcessController
 from swarmbus.agent.shell.foreign_writers import POLL_INTERVAL_S, ForeignWriterDetector
 from swarmbus.agent.shell.local_volumes import LocalVolumeTracker
 from swarmbus.agent.shell.staged_copies import remove_unused_copies
+from swarmbus.agent.shell.unchanged_volumes import FinishedCopy, fingerprint_tree
 from swarmbus.agent.shell.volume_copy_pauses import WriterPauses
 from swarmbus.kit.bus.reconnect import BackOff
 from swarmbus.kit.errors import SwarmError
@@ -74,6 +78,7 @@ CLEANUP_INTERVAL_S: Final = 60.0
 _AFTER: Final = "after"
 _CLONE: Final = "clone"
 _RESULT: Final = "saved.json"
+_UNCHANGED: Final = "unchanged"
 _CACHE: Final = "cache"
 
 FindUser = Callable[[VolumeCopy], Awaitable[tuple[str, api.Controller] | None]]
@@ -99,6 +104,8 @@ class VolumeCopyContext:
         self.on_read = on_read
         self.foreign_writers = foreign_writers
         self.pauses = pauses
+        self.finished: dict[str, FinishedCopy] = {}
+        """The last background copy of each service, unless it failed."""
         self.log = Log("copies")
 
     async def clean_up_periodically(self) -> None:
@@ -106,6 +113,9 @@ class VolumeCopyContext:
         while True:
             await asyncio.sleep(CLEANUP_INTERVAL_S)
             await self.pauses.resume_leftovers()
+            self.finished = {
+                key: each for key, each in self.finished.items() if not each.is_expired(SystemClock().wall())
+            }
             try:
                 await asyncio.to_thread(remove_unused_copies, self._directory, SystemClock().wall())
             except OSError as error:
@@ -159,6 +169,10 @@ class VolumeCopyController:
         self._after_marker = copies.get_task_file_path(self._id, _AFTER)
         self._clone = copies.get_task_file_path(self._id, _CLONE)
         """A symbolic link to the reflink clone of the volume, which exists only if the backup reads from a clone."""
+        self._unchanged_marker = copies.get_task_file_path(self._id, _UNCHANGED)
+        """Exists if the task has the result of an earlier copy, and needs no process."""
+        self._run: FinishedCopy | None = None
+        """The record that the next copy is compared with if this one succeeds."""
         self._on_progress: Callable[[str], None] = lambda _: None
         self._conflict = ""
         """The error about a foreign container that started to use the volume during the copy."""
@@ -179,6 +193,8 @@ class VolumeCopyController:
         await self._require_exclusive_access()
         source_dir = await self._copies.volume_path(self._copy)
         make_directory(self._after_marker.parent)
+        if await self._reuse_last_copy(source_dir):
+            return
         # Ignore AlreadyPrepared, which occurs if an earlier agent process prepared the task and then restarted during
         # the repository check below.
         with suppress(api.AlreadyPrepared):
@@ -186,6 +202,24 @@ class VolumeCopyController:
         # Check before the service stops. Otherwise, an unreachable destination keeps the service down.
         if self._copy.stop and self._copy.is_backup:
             await self._check_repository_usable(source_dir)
+
+    async def _reuse_last_copy(self, source_dir: Path) -> bool:
+        """Adopt the result of the service's last copy if the volume is unchanged, and return whether it is."""
+        if not self._is_background or self._copy.before or self._copy.after or self._copy.stop:
+            return False
+        started_at, service_id = SystemClock().wall(), self._bundle.task.service_id
+        self._run = FinishedCopy(self._bundle.spec, await asyncio.to_thread(fingerprint_tree, source_dir), started_at)
+        last = self._copies.finished.get(service_id)
+        if last is None or not last.covers(self._run):
+            self._copies.finished.pop(service_id, None)
+            return self._is_unchanged()  # The agent may have restarted during this step.
+        self._copies.get_task_file_path(self._id, _RESULT).write_bytes(msgspec.json.encode(last.saved))
+        self._copies.get_task_file_path(self._id, volume_copies.MESSAGE_FILE).write_text(last.warning)
+        self._unchanged_marker.touch()
+        return True
+
+    def _is_unchanged(self) -> bool:
+        return self._is_background and self._unchanged_marker.exists()
 
     async def _find_conflict(self, *, is_quick: bool = False) -> str:
         """Return an error about a foreign user of the volume, or an empty string."""
@@ -229,6 +263,8 @@ class VolumeCopyController:
 
         If the volume's writers are stopped and the file system supports clones, the copy reads from a clone.
         """
+        if self._is_unchanged():
+            return Handle(b"")
         try:
             await self._inner.inspect()
         except api.TaskGone:
@@ -287,10 +323,12 @@ class VolumeCopyController:
         return top / source_dir.name
 
     async def inspect(self) -> Observed:
-        return await self._inner.inspect()
+        return Observed() if self._is_unchanged() else await self._inner.inspect()
 
     async def wait(self) -> Exit:
         """Return the copy's exit status with the saved backups. A failed ``after`` hook makes the task fail."""
+        if self._is_unchanged():
+            return Exit(code=0, saved=self._read_backup_results(), warning=self._read_task_message())
         try:
             async with TaskOwner("copy") as owner:
                 if self._copy.stop:
@@ -315,6 +353,10 @@ class VolumeCopyController:
             self._copies.volumes.request_scan()
         message, end = self._read_task_message(), replace(end, saved=self._read_backup_results())
         if end.ok and not problem:
+            if self._run is not None and end.saved:
+                self._copies.finished[self._bundle.task.service_id] = self._run._replace(
+                    saved=end.saved, warning=message
+                )
             return replace(end, warning=message)
         causes = "; ".join(filter(None, (message or ("" if end.ok else end.reason), problem)))
         return replace(end, code=1 if end.ok else end.code, message=causes)
@@ -355,7 +397,7 @@ class VolumeCopyController:
             await self._run_after_hook()
         await self._inner.remove()
         await self._remove_volume_clone()
-        await _remove_directory(self._after_marker.parent)
+        await asyncio.to_thread(shutil.rmtree, self._after_marker.parent, ignore_errors=True)
 
     async def close(self) -> None:
         await self._inner.close()

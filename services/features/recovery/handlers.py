@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.features.recovery.core.settings import read_kit_secrets
 from swarmbus.features.recovery.core.status import build_report
-from swarmbus.features.recovery.messages import GET_REPORT, READ_KIT_SECRETS
+from swarmbus.features.recovery.messages import GET_REPORT, READ_KIT_SECRETS, BackupReport, ReportRequest
 
 
-def register_handlers(requests: RequestProcessor) -> None:
-    requests.read(GET_REPORT, lambda _: build_report(requests.state, requests.now()))
+def register_handlers(requests: RequestProcessor, request_check: Callable[[float], bool] = lambda _: False) -> None:
+    """``request_check`` takes ``ReportRequest.checked_since``, and returns whether that check is unfinished."""
+
+    def get_report(request: ReportRequest) -> BackupReport:
+        return replace(build_report(requests.state, requests.now()), is_checking=request_check(request.checked_since))
+
+    requests.read(GET_REPORT, get_report)
     requests.read(READ_KIT_SECRETS, lambda request: read_kit_secrets(requests.state, request.names))

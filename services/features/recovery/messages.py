@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import MANAGERS, Empty, Owner, declare_leader_call
+from swarmbus.kit.messages.method import MANAGERS, Owner, declare_leader_call
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 
@@ -60,6 +60,11 @@ class BackupGap(Value, frozen=True, kw_only=True):
     commands: tuple[SuggestedCommand, ...] = ()
 
 
+class ReportRequest(Value, frozen=True, kw_only=True):
+    checked_since: float = 0.0
+    """If set, the leader checks the destination, unless it has done that for a request after this time."""
+
+
 class BackupReport(Value, frozen=True, kw_only=True):
     """The coverage of the cluster's backups."""
 
@@ -67,9 +72,11 @@ class BackupReport(Value, frozen=True, kw_only=True):
     at: float
     items: tuple[BackedUpItem, ...] = ()
     gaps: tuple[BackupGap, ...] = ()
+    is_checking: bool = False
+    """Whether the requested check is unfinished. Repeat the request to get its result."""
 
 
-GET_REPORT = declare_leader_call("recovery.get_report", Empty, BackupReport, Owner.DISPATCHER, MANAGERS)
+GET_REPORT = declare_leader_call("recovery.get_report", ReportRequest, BackupReport, Owner.DISPATCHER, MANAGERS)
 READ_KIT_SECRETS = declare_leader_call(
     "recovery.read_kit_secrets", KitSecretsRequest, KitSecrets, Owner.DISPATCHER, MANAGERS
 )

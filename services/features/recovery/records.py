@@ -101,6 +101,17 @@ class UploadStatus(Value, frozen=True, kw_only=True):
     """Whether the error is about the destination as a whole: its address or its credentials."""
 
 
+class Loss(Value, frozen=True, kw_only=True):
+    """A copy that the destination can no longer restore."""
+
+    snapshot_id: str = ""
+    """The snapshot of a volume or a database."""
+    as_of: float = 0.0
+    """The time of the state or the images."""
+    problem: str
+    """Completes a sentence that starts with the copy."""
+
+
 class Status(Value, frozen=True, kw_only=True):
     """The outcome of the leader's uploads. Only the leader writes it."""
 
@@ -113,12 +124,17 @@ class Status(Value, frozen=True, kw_only=True):
     missing_images: tuple[str, ...] = ()
     """The needed images that no image store has."""
     pruning: UploadStatus = UploadStatus()
-    """The daily integrity check of the images, and the deletion of expired data."""
+    """The deletion of expired data. Its digest is that of the state at the time."""
     unavailable: tuple[str, ...] = ()
     """The services that the last state records as unavailable."""
-    catalog_checked_at: float = 0.0
-    emptied_at: float = 0.0
-    """When the leader last found its states deleted. The next check of the catalog restarts the cluster jobs."""
+    poll: UploadStatus = UploadStatus()
+    """The last listing of the states, which shows that the destination responds and wasn't emptied."""
+    verification: UploadStatus = UploadStatus()
+    """The last check of all copies."""
+    checked_at: float = 0.0
+    """The start of the last poll and verification that a user requested, even if they failed."""
+    losses: dict[str, Loss] = {}
+    """By repository. An entry remains until a later upload has been verified."""
     recovered_by: str = ""
     """The ID of another cluster that was recovered from this one's backups."""
 

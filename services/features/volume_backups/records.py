@@ -37,6 +37,11 @@ A run with unchanged data contacts nothing, and reports the snapshots and the wa
 a task completes with ``status.saved``, the last of those has the data as of that task. A new value forces an upload,
 which creates the repository again if it has been deleted.
 """
+LOST_SNAPSHOT: Final = "SWARMBUS_BACKUP_LOST_SNAPSHOT"
+"""The environment variable with the last snapshot of a cluster job that the leader found missing or damaged.
+
+A new value forces an upload that reads every file, and that creates the repository again if necessary.
+"""
 CLUSTER_RETENTION: Final = ("--keep-last=30", "--keep-hourly=48", "--keep-daily=10")
 """The retention policy at the cluster's destination. Hours and days without a snapshot don't count."""
 BACKUP_SERVER_SECRET: Final = "backup-door"

@@ -214,6 +214,8 @@ class SavedVolume(Value, frozen=True, kw_only=True):
     """Size of the volume's contents, or 0 if unknown."""
     stored_bytes: int = 0
     """Number of bytes that the backup added to the repository."""
+    unchanged_since: float = 0.0
+    """The original ``at``, if a later run has advanced it because the data is unchanged. Otherwise 0."""
 
 
 class JobStatus(Value, frozen=True, kw_only=True):

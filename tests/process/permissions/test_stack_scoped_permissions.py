@@ -455,7 +455,7 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     ],
     quotas.SET_QUOTA.name: lambda _: [quotas.SetQuotaRequest(quota=Quota(stack="site", limits=QuotaLimits(tasks=1)))],
     quotas.REMOVE_QUOTA.name: lambda _: [quotas.RemoveQuotaRequest(stack="prod*")],
-    recovery.GET_REPORT.name: lambda _: [Empty()],
+    recovery.GET_REPORT.name: lambda _: [recovery.ReportRequest()],
     recovery.READ_KIT_SECRETS.name: lambda _: [recovery.KitSecretsRequest()],
     alerts.TRY.name: lambda _: [alerts.TryAlertRequest(name="x")],
     identity.UNLOCK_KEY.name: lambda _: [identity.UnlockKeyRequest()],

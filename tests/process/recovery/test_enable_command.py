@@ -66,11 +66,12 @@ def test_backups_are_enabled_repaired_and_disabled_over_remote_api(tmp_path: Pat
         assert read_kit(kit) == first
 
         stored = tmp_path / "s3" / "shop"
-        repositories = set(stored.rglob("config"))
         for each in stored.iterdir():
             shutil.rmtree(each)
-        assert "has lost" in backup(cluster, *enable)
-        assert set(stored.rglob("config")) == repositories
+        status = cluster.swarmctl("backup", "status", "--json", user="vera", code=1).stdout
+        assert all(each["problem"] for each in json.loads(status)["items"])
+        wait_until(lambda: "backup" not in cluster.swarmctl("why", code=None).stdout, "the leader uploads again", 120)
+        assert backup(cluster, "status").count("current") == 3
 
         backup(cluster, "disable")
         wait_until(lambda: "backup" not in cluster.swarmctl("service", "ls").stdout, "the services are removed")

@@ -75,7 +75,7 @@ def test_large_state_and_images_of_both_stores_are_recovered(tmp_path: Path) -> 
 
             saved, before = read_status(node), shop.list_bucket()
             node.kill_process("dispatcher")
-            wait_until(lambda: read_status(node).catalog_checked_at > saved.catalog_checked_at, "the catalog is read")
+            wait_until(lambda: read_status(node).poll.as_of > saved.poll.as_of, "the new leader has polled")
             assert (read_status(node).state, shop.list_bucket()) == (saved.state, before)
 
         with shop.start_node("new") as node, node.client() as client:

@@ -16,7 +16,6 @@ from swarmbus.features.recovery.handlers import register_handlers
 from swarmbus.features.recovery.kit_file import read_kit, write_kit
 from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode, Predecessor
 from swarmbus.features.recovery.workflows import enable
-from swarmbus.features.recovery.workflows.report import fetch_report
 from swarmbus.features.recovery.workflows.settings import write_settings
 from swarmbus.features.recovery.workflows.state_store import DestinationUnreachable
 from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
@@ -135,19 +134,6 @@ def test_lost_kit_and_lost_key_restore_each_other(tmp_path: Path) -> None:
     assert read_master_key(session.state, settings) == first.master_key
 
 
-@pytest.mark.parametrize("is_emptied", [False, True])
-def test_backups_start_again_only_if_destination_is_emptied(
-    tmp_path: Path, probe: AsyncMock, is_emptied: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = Cluster()
-    cluster.finish_jobs()
-    cluster.record_upload()
-    monkeypatch.setattr("tests.support.components.user_requests.CLUSTER", cluster.state.cluster)
-    session, probe.return_value = Session(tmp_path, *list_objects(cluster.state)), () if is_emptied else ("cluster",)
-    session.enable(None)
-    assert [each.is_copying for each in run_async(fetch_report(session)).items] == [is_emptied] * 3
-
-
 def test_rehearsal_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(FailedPrecondition, match="rehearsal"):
         Session(tmp_path, *list_objects(Cluster(Mode.REHEARSAL).state)).enable()
@@ -160,7 +146,7 @@ def test_enable_restarts_uploader_only_after_failure(
     cluster = Cluster()
     cluster.record_upload(error=error)
     monkeypatch.setattr("tests.support.components.user_requests.CLUSTER", cluster.state.cluster)
-    monkeypatch.setattr(enable, "run_jobs", AsyncMock())
+    monkeypatch.setattr(enable, "_run_jobs", AsyncMock())
     monkeypatch.setattr(enable, "fetch_report", AsyncMock(return_value=cluster.report))
     session, probe.return_value = Session(tmp_path, *list_objects(cluster.state)), ("cluster",)
     session.enable(None)

@@ -17,7 +17,7 @@ from swarmbus.addons.images.peer_downloads import PeerBlobDownloader
 from swarmbus.addons.images.server import ImageServer
 from swarmbus.addons.images.store import BlobStore, store_for_task
 from swarmbus.features.recovery.core import store_service as store
-from swarmbus.features.recovery.programs.repositories import IMAGES
+from swarmbus.features.recovery.core.store_service import IMAGES
 from swarmbus.features.recovery.programs.requests import run_request
 from swarmbus.features.recovery.workflows import state_store
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
@@ -106,12 +106,18 @@ def test_outage_is_not_reported_as_damaged_state(cluster: Cluster, monkeypatch: 
         cluster.request(store.ReadState(to=cluster.to, snapshot_id="0" * 64))
 
 
-def test_emptied_destination_is_filled_again(cluster: Cluster) -> None:
-    cluster.upload_after(0)
-    shutil.rmtree(cluster.bucket)
-    cluster.create_service()
-    cluster.upload_after(30, 30, 2)
-    assert len(list(cluster.bucket.rglob("config"))) == 3
+@pytest.mark.parametrize("lost", ["*", "*/*/data/*"])
+def test_lost_state_is_uploaded_again(cluster: Cluster, lost: str) -> None:
+    cluster.inspect_after(0)
+    for path in list(cluster.bucket.glob(lost)):
+        shutil.rmtree(path)
+    cluster.inspect_after(30, is_requested=True)
+    assert store.STATES in cluster.status.losses
+    cluster.inspect_after(30, 30)
+    assert not cluster.status.losses
+    (saved,) = run_async(state_store.list_clusters(cluster.context, cluster.destination))
+    loaded = run_async(state_store.load_state(cluster.context, cluster.destination, saved))
+    assert (loaded.at, loaded.warnings) == (cluster.status.state.as_of, ())
 
 
 def test_images_are_read_once_and_kept_while_state_needs_them(cluster: Cluster) -> None:
@@ -148,8 +154,11 @@ def test_images_are_read_once_and_kept_while_state_needs_them(cluster: Cluster) 
     shutil.rmtree(directory)
     max(cluster.list_packs(), key=lambda each: each.stat().st_size).unlink()
     assert "damaged" in cluster.request(store.RestoreImages(to=cluster.to, images=(second,))).problems[second]
-    with pytest.raises(DataLoss, match="rename directory"):
-        cluster.request(store.Prune(to=cluster.to, images=()))
+    verify = store.Verify(to=cluster.to, snapshots={IMAGES: ""}, images=(second,))
+    assert cluster.request(verify).problems.keys() == {IMAGES}
+    cluster.blobs.put([base])
+    assert not cluster.request(store.SaveImages(to=cluster.to, images=(second,))).problems
+    assert not cluster.request(verify).problems
 
 
 def test_stack_image_restore_needs_no_cluster_store(cluster: Cluster) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 import tracemalloc
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -94,6 +96,41 @@ def test_canceled_background_copy_is_killed_and_does_not_start(tmp_path: Path) -
     inner.terminate.assert_awaited_once()
     with pytest.raises(Failed, match="is being removed"):
         asyncio.run(controller.start())
+
+
+def test_background_copy_of_unchanged_volume_starts_no_process(tmp_path: Path) -> None:
+    (volume := tmp_path / "data").mkdir()
+    volumes = Mock(find=AsyncMock(return_value=volume), is_absent=AsyncMock(return_value=False))
+    copies, task_ids = VolumeCopyContext(tmp_path, volumes, AsyncMock(), Mock(), Mock(), Mock()), count()
+    copies.with_copy_environment = Mock()
+
+    async def starts_process(spec: int = 1, code: int = 0, warning: str = "", hook: str = "") -> bool:
+        bundle = SimpleNamespace(id=str(next(task_ids)), spec=spec, task=Mock(service_id="job"))
+        inner = AsyncMock(**{"inspect.side_effect": TaskGone("not started"), "wait.return_value": Exit(code=code)})
+        controller = VolumeCopyController(
+            inner, bundle, VolumeCopy(name="data", after=hook), copies, is_background=True
+        )
+        copies.find_user.return_value = None
+        await controller.prepare()
+        await controller.start()
+        if inner.start.called:
+            copies.get_task_file_path(bundle.id, "saved.json").write_text('[{"id": "a", "at": 1}]')
+            copies.get_task_file_path(bundle.id, "message").write_text(warning)
+        end = await controller.wait()
+        assert ([each.id for each in end.saved], end.warning) == (["a"], warning)
+        return inner.start.called
+
+    async def run() -> None:
+        assert [await starts_process(), await starts_process(), await starts_process(hook="x")] == [True, False, True]
+        (volume / "new").touch()
+        assert await starts_process(code=1)
+        assert [await starts_process(warning="inconsistent") for _ in range(2)] == [True, False]
+        copies.finished["job"] = copies.finished["job"]._replace(started_at=time.time() - 300)
+        assert [await starts_process(), await starts_process(), await starts_process(spec=2)] == [True, False, True]
+        copies.finished["job"] = copies.finished["job"]._replace(started_at=0.0)
+        assert await starts_process(spec=2)
+
+    asyncio.run(run())
 
 
 def test_backups_with_hooks_take_turns_on_volume() -> None:

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
@@ -19,20 +19,24 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from swarmbus.agent.shell.unchanged_volumes import fingerprint_tree
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE
 from swarmbus.features.databases.core.archive_progress import PROGRESS_FILE, ArchiveProgress
 from swarmbus.features.databases.task_contract import Period
+from swarmbus.features.recovery.core.store_service import Verify
+from swarmbus.features.recovery.programs import inspection
 from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION
 from swarmbus.features.volume_backups.programs import restic, restoring, uploading
-from swarmbus.features.volume_backups.programs.change_detection import fingerprint_tree, settle_timestamps
+from swarmbus.features.volume_backups.programs.change_detection import settle_timestamps
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
     CONSISTENT,
     EXTRA_TAGS,
     IS_ARCHIVE,
+    LOST_SNAPSHOT,
     RECOVERY_KEY,
     SKIP_UNCHANGED,
 )
@@ -84,6 +88,7 @@ def save(job: Job, later_s: float = 0.0) -> list[str]:
 
 
 def test_unchanged_volume_is_uploaded_daily_or_with_new_settings(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uploading, "settle_timestamps", Mock())
     assert save(job)
     with use_user_job(job):
         save(job)
@@ -111,6 +116,28 @@ def test_requested_upload_replaces_deleted_repository(job: Job, monkeypatch: pyt
     monkeypatch.setenv(SKIP_UNCHANGED, "2")
     assert job.save().id != first.id
     assert (job.stored / "config").exists()
+
+
+@pytest.mark.parametrize("damage", ["snapshot", "tree", "bytes"])
+def test_lost_snapshot_is_found_and_replaced(job: Job, monkeypatch: pytest.MonkeyPatch, damage: str) -> None:
+    def verify(saved: SavedVolume) -> dict[str, str]:
+        checker = inspection.Inspection(lambda _, cache: job.repository(cache), lambda _: nullcontext())
+        return checker.verify(Verify(to="", snapshots={"data": saved.id}))[0]
+
+    monkeypatch.chdir(job.base_dir)
+    (job.volume / "large").write_bytes(content := os.urandom(5000))
+    lost = job.save()
+    tree, pack = sorted(job.stored.glob("data/*/*"), key=lambda each: each.stat().st_size)
+    if damage == "bytes":
+        pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
+    else:
+        (tree if damage == "tree" else next(job.stored.glob("snapshots/*"))).unlink()
+    assert ("missing" if damage == "snapshot" else "damaged") in verify(lost)["data"]
+    monkeypatch.setenv(LOST_SNAPSHOT, lost.id)
+    saved = job.save()
+    assert not verify(saved)
+    restore(job, monkeypatch, saved.id)
+    assert (job.volume / "large").read_bytes() == content
 
 
 def test_unchanged_volume_hides_no_failure_or_warning(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:

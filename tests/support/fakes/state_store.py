@@ -13,6 +13,7 @@ from swarmbus.features.recovery.core.state_capture import CapturedState, capture
 from swarmbus.features.recovery.core.store_service import build_store_service
 from swarmbus.features.recovery.messages import KitSecrets
 from swarmbus.features.recovery.records import Mode, Settings, Status
+from swarmbus.features.recovery.workflows.inspector import Inspector
 from swarmbus.features.recovery.workflows.uploader import Uploader
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.kit.model.ids import ServiceId
@@ -46,6 +47,8 @@ class UploadingCluster(MemorySwarm):
         self._uploader = Uploader(
             self.context, self.settings, self.destination, MASTER_KEY, self.status, store, capture
         )
+        target = self.settings, self.destination, MASTER_KEY
+        self._inspector = Inspector(self.context, *target, self._uploader, lambda: self.state, lambda: self.time)
 
     def capture(self) -> CapturedState:
         return capture_state(self.state, NeededImageIndex(self.state), self.time)
@@ -56,6 +59,13 @@ class UploadingCluster(MemorySwarm):
         for each in delays_s:
             self.time += each
             run_async(self._uploader.upload_changes())
+
+    def inspect_after(self, *delays_s: float, is_requested: bool = False) -> None:
+        """Run the inspector and the uploader after each delay."""
+        for each in delays_s:
+            self.time += each
+            run_async(self._inspector.inspect(self.time if is_requested else 0.0))
+            self.upload_after(0)
 
 
 def _build_client(destination: ClusterDestination, run_request: Callable[[bytes], bytes]) -> Mock:

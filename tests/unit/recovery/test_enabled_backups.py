@@ -14,14 +14,15 @@ from swarmbus.dispatcher.core.local_volumes.requests import pin_volume
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.features.recovery import records
 from swarmbus.features.recovery.core.access import adapt_access_secret, plan_grants
+from swarmbus.features.recovery.core.evidence import is_suspect, list_copies, record_lost_state, record_verification
 from swarmbus.features.recovery.core.settings import find_resource, get_status
 from swarmbus.features.recovery.core.status import CHANGE_DELAY_MAX_S, STATE_AGE_MAX_S, build_report, find_issues
-from swarmbus.features.recovery.core.store_service import is_store_service
+from swarmbus.features.recovery.core.store_service import STATES, is_store_service
 from swarmbus.features.recovery.kit_file import Kit
 from swarmbus.features.recovery.messages import READ_KIT_SECRETS, BackupReport, KitSecretsRequest
-from swarmbus.features.recovery.records import Mode, Settings, Status, UploadStatus
+from swarmbus.features.recovery.records import Loss, Mode, Settings, Status, UploadStatus
 from swarmbus.features.recovery.workflows import enable
-from swarmbus.features.volume_backups.records import OVERRIDES_LABEL, UNREACHABLE_EXIT_CODE
+from swarmbus.features.volume_backups.records import LOST_SNAPSHOT, OVERRIDES_LABEL, UNREACHABLE_EXIT_CODE
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages import control, secrets_configs
@@ -89,7 +90,7 @@ class Cluster(MemorySwarm):
 
     def record_upload(self, **fields: Any) -> None:
         upload = UploadStatus(as_of=self.now, **fields)
-        self.store(replace(get_status(self.state, self.settings), state=upload, images=upload))
+        self.store(replace(get_status(self.state, self.settings), state=upload, images=upload, poll=upload))
 
     def finish_jobs(self, state: TaskState = TaskState.COMPLETE, **status: object) -> None:
         for job in self.jobs:
@@ -196,8 +197,9 @@ def test_stale_copies_are_issues() -> None:
     cluster = Cluster()
     cluster.finish_jobs()
     cluster.record_upload()
-    found = find_issues(cluster.state, cluster.now + STATE_AGE_MAX_S)
+    found = list(find_issues(cluster.state, cluster.now + STATE_AGE_MAX_S))
     assert [each.name for each in found if "overdue" in each.text] == ["cluster", "data"]
+    assert "last checked" in found[0].text
 
 
 def test_change_that_is_not_uploaded_becomes_issue() -> None:
@@ -321,10 +323,56 @@ def test_inconsistent_copy_is_issue() -> None:
     assert "--to cluster --stop" in issue.remedy
 
 
-def test_volume_has_no_copy_when_destination_was_emptied() -> None:
+@pytest.mark.parametrize("is_archive", [False, True])
+def test_unchanged_copy_is_only_as_new_as_last_poll(is_archive: bool) -> None:
     cluster = Cluster()
-    cluster.finish_jobs()
+    uploaded = SavedVolume(id="a", at=cluster.now)
+    cluster.finish_jobs(saved=(uploaded,))
+    polled_at = cluster.now
     cluster.record_upload()
-    assert all(each.as_of for each in cluster.report.items)
-    cluster.store(replace(get_status(cluster.state, cluster.settings), emptied_at=cluster.now))
-    assert [each.name for each in cluster.report.items if not each.as_of] == ["data"]
+    cluster.advance_time(60)
+    cluster.finish_jobs(
+        saved=(replace(uploaded, at=cluster.now, unchanged_since=uploaded.at) if is_archive else uploaded,)
+    )
+    assert cluster.report.items[2].as_of == polled_at
+    cluster.record_upload()
+    assert cluster.report.items[2].as_of > polled_at
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"poll": UploadStatus(as_of=1.0, error="no response")},
+        {"verification": UploadStatus(error="timed out")},
+        {"losses": {STATES: Loss(problem="is missing")}},
+    ],
+)
+def test_no_copy_is_current_while_kit_may_recover_nothing(change: dict[str, object]) -> None:
+    cluster = Cluster()
+    cluster.record_upload()
+    cluster.store(replace(get_status(cluster.state, cluster.settings), **change))
+    cluster.finish_jobs()
+    assert [each.is_failing for each in cluster.report.items] == [True] * 3
+
+
+def test_lost_volume_is_uploaded_once_and_fails_until_verified() -> None:
+    cluster = Cluster()
+    lost = SavedVolume(id="a", at=cluster.now)
+    cluster.finish_jobs(saved=(lost,))
+    cluster.record_upload()
+    [name] = list_copies(cluster.state, Status())
+    loss, iteration = Loss(snapshot_id="a", problem="is missing"), cluster.jobs[0].job_status.iteration
+    cluster.store(status := replace(get_status(cluster.state, cluster.settings), losses={name: loss}))
+    cluster.become_leader()
+    cluster.advance_time(5)
+    [job] = cluster.jobs
+    assert (job.job_status.iteration, job.spec.task.container.env[-1]) == (iteration + 1, f"{LOST_SNAPSHOT}=a")
+    assert not is_suspect(list_copies(cluster.state, status)[name], loss)
+    cluster.finish_jobs(saved=(replace(lost, id="b"),))
+    assert [(x.name, x.as_of) for x in cluster.report.items if x.is_failing] == [("data", 0)]
+    copies = list_copies(cluster.state, status)
+    assert is_suspect(copies[name], loss)
+    assert record_verification(record_lost_state(status), status, copies, {}, cluster.now) == record_lost_state(status)
+    cluster.store(record_verification(status, status, copies, {}, None))
+    assert not issues(cluster)
+    assert cluster.jobs[0].spec == job.spec

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import AsyncMock, call
 
 import msgspec
 import pytest
@@ -21,8 +20,6 @@ from swarmbus.features.recovery.core.catalog import (
 )
 from swarmbus.features.recovery.workflows import state_store, uploader
 from swarmbus.features.recovery.workflows.state_store import SavedState, list_clusters, load_state
-from swarmbus.features.volume_backups.spec.options import BackupOptions
-from swarmbus.features.volume_backups.workflows.cluster_copies import override_settings
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.model.extensions import ExtensionSpec
 from swarmbus.kit.model.ids import ExtensionId, ResourceId, SecretId
@@ -36,7 +33,6 @@ from tests.support.fakes.state_store import MASTER_KEY, UploadingCluster
 from tests.support.running import run_async
 from tests.unit.ca.test_certificate_orders import AUTHORITY
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
-from tests.unit.recovery.test_enabled_backups import Cluster as EnabledCluster
 
 DAY = 86400.0
 IMAGE = f"127.0.0.1:4252/shop/web:1@sha256:{'a' * 64}"
@@ -68,6 +64,10 @@ class Cluster(UploadingCluster):
                 return store.StoreReply(records={str(at): each for at, each in enumerate(self.catalog)})
             case store.ListStates():
                 return store.StoreReply(records={str(at): each.record for at, each in enumerate(self.saved)})
+            case store.Poll() | store.Verify():
+                records = [each.record for each in self.saved]
+                records += self.catalog if isinstance(request, store.Poll) and request.has_catalog else []
+                return store.StoreReply(records={str(at): each for at, each in enumerate(records)})
             case store.ReadState():
                 return store.StoreReply(content=self.saved[int(request.snapshot_id)].content)
         return store.StoreReply(problems=self.problems)
@@ -128,17 +128,19 @@ def test_state_upload_follows_changes_of_existing_objects() -> None:
     assert cluster.load().objects[-1].acme_account == account
 
 
-def test_idle_cluster_contacts_destination_daily_and_repairs_catalog() -> None:
+def test_idle_cluster_polls_within_five_minutes_and_repairs_catalog() -> None:
     cluster = Cluster()
-    cluster.upload_after(0)
+    cluster.inspect_after(0, 5)
     cluster.requests.clear()
-    cluster.upload_after(*[3600] * 22)
-    assert not cluster.requests
+    cluster.inspect_after(*[145] * 4)
+    assert cluster.requests == [store.Poll] * 2
     successor = CatalogEntry(cluster_id="new", started_at=cluster.time, predecessors=(cluster.cluster_id,))
     cluster.catalog[:] = [sign_record(successor, MASTER_KEY)]
-    cluster.upload_after(3600, 2, 2)
-    assert (len(cluster.saved), len(cluster.catalog), cluster.requests.count(store.Prune)) == (2, 2, 1)
-    assert cluster.status.recovered_by == "new"
+    cluster.inspect_after(290)
+    assert (cluster.status.recovered_by, len(cluster.catalog)) == ("new", 2)
+    cluster.inspect_after(DAY, 2, 2)
+    cluster.inspect_after(DAY, 2, 2)
+    assert [cluster.requests.count(each) for each in (store.SaveState, store.Verify, store.Prune)] == [2, 2, 1]
 
 
 @pytest.mark.parametrize(("changes", "uploads"), [({"used_at": 5.0}, 0), ({"token_digest": b"new"}, 1)])
@@ -266,20 +268,28 @@ def test_cluster_selection_never_falls_back_silently() -> None:
         select_cluster([old, new], at=5.0)
 
 
-def test_emptied_destination_restarts_jobs_once_despite_leader_change() -> None:
-    cluster, [job] = Cluster(), EnabledCluster().jobs
-    services = cluster.context.client.services
-    customized = replace(job, id="customized", spec=override_settings(job.spec, BackupOptions(keep=())))
-    services.list.return_value += [job, customized]
-    services.update = AsyncMock()
-    services.remove = AsyncMock(side_effect=[Unavailable("no leader"), None])
-    cluster.upload_after(0)
-    assert not services.remove.mock_calls
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_emptied_destination_is_lost_until_verified_despite_leader_change(is_busy: bool) -> None:
+    cluster = Cluster()
+    cluster.inspect_after(0, 5)
     cluster.saved.clear()
-    cluster.upload_after(DAY)
-    for _ in range(2):
-        cluster.change_leader()
-        cluster.upload_after(30, 30, DAY)
-        assert services.remove.mock_calls == [call(job.id)] * 2
-        assert [each.args[0] for each in services.update.mock_calls] == [customized.id]
-    assert not cluster.status.state.error
+    cluster.catalog.clear()
+    cluster.failing = store.Verify
+    if is_busy:  # An upload creates the repository again before the next poll.
+        cluster.add_secret("a")
+        cluster.upload_after(30, 30)
+    cluster.inspect_after(290, 30)
+    assert (len(cluster.saved), len(cluster.catalog), [*cluster.status.losses]) == (1, 1, [store.STATES])
+    cluster.failing = None
+    cluster.change_leader()
+    cluster.inspect_after(5)
+    assert (cluster.status.losses, cluster.status.verification.as_of) == ({}, cluster.time)
+
+
+def test_requested_check_does_not_wait_for_retry() -> None:
+    cluster = Cluster()
+    cluster.inspect_after(0, 5)
+    for failing in (store.Poll, None):
+        cluster.failing = failing
+        cluster.inspect_after(1, is_requested=True)
+        assert (cluster.status.checked_at, bool(cluster.status.poll.error)) == (cluster.time, bool(failing))

@@ -120,7 +120,7 @@ def test_expiring_and_unpinned_volumes_are_not_covered(swarm):
 @pytest.mark.parametrize(
     ("copy", "cron", "expected"),
     [
-        ({"stop": True}, "@daily", "*/5 * * * *"),
+        ({"stop": True}, "@daily", "* * * * *"),
         ({"before": "dump"}, "@daily", "@daily"),
         ({"after": "x"}, "", "0 * * * *"),
     ],
@@ -139,7 +139,7 @@ def test_cluster_job_inherits_hooks_but_not_stop(swarm, copy, cron, expected):
         (BackupOptions(to="cluster", stop=True, before="", after=""), "0 3 * * *"),
         (BackupOptions(stop=True, cron="@weekly"), "@weekly"),
         (BackupOptions(before="dump"), "0 * * * *"),
-        (BackupOptions(keep=()), "*/5 * * * *"),
+        (BackupOptions(keep=()), "* * * * *"),
     ],
 )
 def test_settings_of_admin_survive_reconciliation_and_new_destination(swarm, options, cron):

@@ -19,7 +19,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.features.recovery.messages import BackedUpItem, BackupGap, BackupReport
 from swarmbus.features.recovery.records import Mode
-from swarmbus.features.recovery.workflows.report import ENABLE_COMMAND, fetch_report
+from swarmbus.features.recovery.workflows.report import ENABLE_COMMAND, fetch_checked_report, fetch_report
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.syntax.time_format import format_time_ago, format_timestamp
@@ -66,7 +66,12 @@ async def _enable(context: Context, flags: argparse.Namespace) -> None:
     report = await (fetch_report(context) if flags.detach else enable.wait_for_first_copy(context, timeout_s))
     _print_report(context, report, await _fetch_destination(context))
     output.on_interrupt = ""
-    if not flags.detach and (failing := [each.title for each in report.items if each.is_failing]):
+    if not flags.detach:
+        _reject_failures(report)
+
+
+def _reject_failures(report: BackupReport) -> None:
+    if report.mode == Mode.ENABLED and (failing := [each.title for each in report.items if each.is_failing]):
         raise FailedPrecondition(f"the backups lack a current copy of {', '.join(failing)}")
 
 
@@ -81,12 +86,14 @@ async def _disable(context: Context, _: argparse.Namespace) -> None:
         context.output.print_line(f"cluster backups are disabled; the kit still opens the copies in {settings.to}")
 
 
-@declare_command("status", "show what is backed up, and as of when", add_json_flag)
+@declare_command("status", "check the backups, and exit with code 1 if one is failing", add_json_flag)
 async def _show_status(context: Context, flags: argparse.Namespace) -> None:
-    report, to = await fetch_report(context), await _fetch_destination(context)
-    if not flags.json:
-        _print_report(context, report, to)
-        return
+    report, to = await fetch_checked_report(context), await _fetch_destination(context)
+    (_print_json if flags.json else _print_report)(context, report, to)
+    _reject_failures(report)
+
+
+def _print_json(context: Context, report: BackupReport, to: str) -> None:
     value = {
         "enabled": report.mode == Mode.ENABLED,
         "mode": report.mode,
@@ -132,7 +139,7 @@ def _print_report(context: Context, report: BackupReport, to: str) -> None:
         for each in report.items
     )
     output.table(("KIND", "NAME", "AS OF", "STATUS"), rows)
-    failing = [each for each in report.items if each.is_failing and is_enabled]
+    failing = list({each.problem: each for each in report.items if each.is_failing and is_enabled}.values())
     # The leader hides the server, because viewers receive the same report.
     server = to.rpartition("://")[2].partition("/")[0].rpartition("@")[2] or "DESTINATION"
     for heading, entries in (("Failing:", failing), ("Gaps:", report.gaps)):

@@ -20,9 +20,11 @@ from swarmbus.features.recovery.records import (
     ACCESS_SECRET_SPEC,
     RECOVERY_KIND,
     SETTINGS_NAME,
+    STATUS_NAME,
     Mode,
     encode_record,
 )
+from swarmbus.features.volume_backups.core.backup_loop import is_last_snapshot_lost
 from swarmbus.features.volume_backups.core.cluster_jobs import list_job_repositories
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
 from swarmbus.kit.errors import FailedPrecondition
@@ -58,7 +60,7 @@ class BackupServiceLoop:
         obj = event.object
         if isinstance(obj, Resource):
             self._is_configured |= obj.name == SETTINGS_NAME
-            return (_URGENT,) if obj.name == SETTINGS_NAME else ()
+            return {SETTINGS_NAME: (_URGENT,), STATUS_NAME: (_ROUTINE,)}.get(obj.name, ())
         if not self._is_configured:
             return ()
         if isinstance(event.old, Service) and isinstance(event.new, Service) and event.old.spec == event.new.spec:
@@ -148,8 +150,9 @@ def _update_service(view: PlannerView, old: Service, spec: ServiceSpec, now: flo
     status, copy = old.job_status, spec.task.copies
     if status is not None and copy is not None:
         has_same_secrets = old.spec.task.container.secrets == spec.task.container.secrets
-        # A run that stops the volume's tasks waits for its schedule.
-        if not (copy.stop or (has_same_secrets and is_same_repository(old.spec.task, spec.task))):
+        is_newly_lost = is_last_snapshot_lost(replace(old, spec=spec)) and not is_last_snapshot_lost(old)
+        needs_upload = is_newly_lost or not (has_same_secrets and is_same_repository(old.spec.task, spec.task))
+        if needs_upload and not copy.stop:  # A run that stops the volume's tasks waits for its schedule.
             status = replace(status, iteration=status.iteration + 1, last_execution=now)
         elif old.spec.mode != spec.mode:
             status = replace(status, last_execution=now)

@@ -21,7 +21,7 @@ from swarmbus.features.recovery.records import (
     derive_data_key,
     derive_key_id,
 )
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination, list_wanted_jobs
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination, list_wanted_jobs, with_lost_snapshot
 from swarmbus.features.volume_backups.records import ACCESS, RECOVERY_KEY
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Resource, Secret
@@ -67,8 +67,11 @@ def read_destination(view: StoreView, settings: Settings) -> ClusterDestination:
 def plan_jobs(view: StoreView, destination: ClusterDestination) -> list[ServiceSpec]:
     """Return the cluster jobs. Raises FailedPrecondition after a bug, which would otherwise stop every leader."""
     settings = find_settings(view)
+    losses = get_status(view, settings).losses if settings else {}
+    lost = {name: each.snapshot_id for name, each in losses.items()}
     try:
-        return list_wanted_jobs(view, destination, settings.job_overrides if settings else {})
+        jobs = list_wanted_jobs(view, destination, settings.job_overrides if settings else {})
+        return [with_lost_snapshot(each, lost) for each in jobs]
     except Exception as error:  # Viewers read the message, so it has only the type.
         raise FailedPrecondition(f"an internal error ({type(error).__name__}) prevents changes to the jobs") from error
 

@@ -1,6 +1,9 @@
 """Judges what a cluster's backups cover. ``swarmctl backup status`` and the issues both present this result.
 
-Invariant: no text has the destination, because viewers read them.
+Invariants:
+
+- A copy is current only if the kit would recover it, so none is while the state is lost or the destination fails.
+- No text has the destination, because viewers read them.
 """
 
 from __future__ import annotations
@@ -20,10 +23,12 @@ from swarmbus.features.recovery.core.settings import (
     read_master_key,
     read_secret_text,
 )
+from swarmbus.features.recovery.core.store_service import IMAGES, STATES
 from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackedUpItem, BackupGap, BackupReport
-from swarmbus.features.recovery.records import Mode, Settings, UploadStatus, derive_kit_digest
+from swarmbus.features.recovery.records import Mode, Settings, Status, UploadStatus, derive_kit_digest
 from swarmbus.features.volume_backups.core.cluster_coverage import list_coverage
 from swarmbus.features.volume_backups.core.cluster_jobs import ItemCoverage
+from swarmbus.features.volume_backups.core.status import AWAIT_UPLOAD
 from swarmbus.features.volume_backups.spec.destinations import hide_destination
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.status.health_summary import WARN
@@ -39,6 +44,7 @@ FIRST_COPY_S: Final = 3600.0
 CHANGE_DELAY_MAX_S: Final = 600.0
 STATE_AGE_MAX_S: Final = 26 * 3600.0
 """The leader uploads an unchanged state once a day."""
+POLL_AGE_MAX_S: Final = 900.0
 _ENABLE_AGAIN: Final = swarmctl("backup enable --kit", Placeholder("FILE"))
 _CHECK_DESTINATION: Final = suggest(
     "to test the destination, run ", _ENABLE_AGAIN, ". To replace its credentials, add --backup-secret"
@@ -59,7 +65,7 @@ def build_report(view: StoreView, now: float) -> BackupReport:
             name=x.name,
             as_of=x.as_of,
             problem=x.problem,
-            is_copying=bool(pending.get(x.kind)) or not (x.as_of or x.problem),
+            is_copying=bool(pending.get(x.kind)) or not ((x.as_of and status.state.as_of) or x.problem),
             is_warning=x.is_warning,
             is_deferred=x.is_deferred,
             **x.remedy.fields,
@@ -110,11 +116,12 @@ def _build_issue(key: str, name: str, text: str, remedy: Remedy) -> Issue:
 
 def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[ItemCoverage]:
     status = get_status(view, settings)
-    state, images = _get_upload_coverage(STATE_KIND, status.state), _get_upload_coverage(IMAGES_KIND, status.images)
+    state = _get_upload_coverage(STATE_KIND, STATES, status.state)
+    images = _get_upload_coverage(IMAGES_KIND, IMAGES, status.images)
     due_at = state.as_of + STATE_AGE_MAX_S if state.as_of else settings.enabled_at + FIRST_COPY_S
     if state.as_of and status.state.pending_since:
         due_at = min(due_at, status.state.pending_since + CHANGE_DELAY_MAX_S)
-    if not state.problem and now > due_at:
+    if not state.problem and now > due_at and STATES not in status.losses:
         last = f"the last one is from {format_timestamp(state.as_of)}" if state.as_of else "none exists yet"
         state = replace(
             state, problem=f"the backup of the cluster's state is overdue: {last}", remedy=_CHECK_DESTINATION
@@ -131,21 +138,46 @@ def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[
             remedy = suggest("report this bug with the output of ", swarmctl("support-bundle"))
             state = replace(state, problem=f"cannot back up new data: {error}", remedy=remedy, is_unreachable=False)
     if status.pruning.error and not images.problem:
-        problem = f"the daily check of the backed-up images failed: {status.pruning.error}"
-        images = replace(
-            images, problem=problem, remedy=_CHECK_DESTINATION, is_unreachable=status.pruning.is_unreachable
-        )
+        problem = f"expired backups were not deleted: {status.pruning.error}"
+        images = replace(images, problem=problem, remedy=_CHECK_DESTINATION, is_warning=True)
     if status.missing_images and not images.problem:
         names = format_name_list(list(map(format_image, status.missing_images)))
         remedy = suggest("deploy their stacks again, or run ", swarmctl("image push", Placeholder("IMAGE")))
         problem = f"these images are not backed up, because no node supplied them: {names}"
         images = replace(images, problem=problem, remedy=remedy, is_warning=True)
-    found = (state, images, *list_coverage(view, now, max(settings.enabled_at, status.emptied_at)))
+    found = [_apply_evidence(each, status) for each in (state, images, *list_coverage(view, now, settings.enabled_at))]
+    if (shared := _find_shared_problem(status, now)) is not None:
+        fields = {"problem": shared[0], "remedy": shared[1], "is_warning": False, "is_unreachable": True}
+        found = [each if each.problem and not each.is_warning else replace(each, **fields) for each in found]
     return [replace(each, problem=hide_destination(each.problem, settings.format_location())) for each in found]
 
 
-def _get_upload_coverage(kind: str, upload: UploadStatus) -> ItemCoverage:
-    item = ItemCoverage(kind=kind, name=CLUSTER, as_of=upload.as_of)
+def _apply_evidence(item: ItemCoverage, status: Status) -> ItemCoverage:
+    """Limit an item to what the destination has shown. A job that finds its data unchanged doesn't contact it."""
+    if (loss := status.losses.get(item.repository)) is None:
+        return replace(item, as_of=min(item.as_of, max(item.uploaded_at, status.poll.as_of)))
+    title = BackedUpItem(kind=item.kind, name=item.name).title
+    failure = f", and {item.problem}" if item.problem and not item.is_warning else ""
+    remedy = item.remedy if item.problem else AWAIT_UPLOAD
+    problem = f"the copy of {title} {loss.problem}{failure}"
+    return replace(item, as_of=0.0, problem=problem, remedy=remedy, is_warning=False)
+
+
+def _find_shared_problem(status: Status, now: float) -> tuple[str, Remedy] | None:
+    """Return the reason that the kit may recover nothing now, even a copy that has just been uploaded."""
+    if error := status.poll.error or status.verification.error:
+        return f"cannot check the backups: {error}", _CHECK_DESTINATION
+    if STATES in status.losses:
+        return "nothing can be recovered until the cluster's state is uploaded again", AWAIT_UPLOAD
+    if status.poll.as_of and now > status.poll.as_of + POLL_AGE_MAX_S:
+        return f"the backups were last checked at {format_timestamp(status.poll.as_of)}", _CHECK_DESTINATION
+    if status.state.error and not status.state.as_of:
+        return "nothing can be recovered without a copy of the cluster's state", _CHECK_DESTINATION
+    return None
+
+
+def _get_upload_coverage(kind: str, repository: str, upload: UploadStatus) -> ItemCoverage:
+    item = ItemCoverage(kind=kind, name=CLUSTER, as_of=upload.as_of, uploaded_at=upload.as_of, repository=repository)
     if not upload.error:
         return item
     problem = f"cannot back up the cluster's {kind}: {upload.error}"

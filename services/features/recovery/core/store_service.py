@@ -34,6 +34,9 @@ GRANTS_FILE: Final = "grants.json"
 _PORT_NAME: Final = "repositories"
 LOOPBACK: Final = "127.0.0.1"
 READ_BLOBS: Final = ("swarmctl", "backup", "read-blobs")
+STATES: Final = "swarmbus:states"
+IMAGES: Final = "swarmbus:images"
+"""The colon separates these names of repositories from those of volumes."""
 
 
 def build_store_service(destination: ClusterDestination, port: int = 0) -> ServiceSpec:
@@ -75,7 +78,7 @@ class StoreRequest(Value, frozen=True, kw_only=True, tag=True):
 
 
 class Probe(StoreRequest, frozen=True, kw_only=True):
-    """Verify that the cluster can write, and return the catalog's ``records``."""
+    """Test the permissions that backups need, and return the catalog's ``records``."""
 
 
 class ReadCatalog(StoreRequest, frozen=True, kw_only=True):
@@ -124,9 +127,23 @@ class RestoreImages(StoreRequest, frozen=True, kw_only=True):
 
 
 class Prune(StoreRequest, frozen=True, kw_only=True):
-    """Check a sample of the images, and delete the data that neither a state nor one of ``images`` needs."""
+    """Delete the data that neither a state nor one of ``images`` needs."""
 
     images: tuple[str, ...]
+
+
+class Poll(StoreRequest, frozen=True, kw_only=True):
+    """Return the ``records`` of the states, and optionally of the catalog, with as few requests as possible."""
+
+    has_catalog: bool
+
+
+class Verify(StoreRequest, frozen=True, kw_only=True):
+    """Return the ``problems`` of the repositories that can't restore their copy, and the intact states' ``records``."""
+
+    snapshots: dict[str, str]
+    """The ID of the snapshot that each repository must have. It is empty for ``STATES`` and ``IMAGES``."""
+    images: tuple[str, ...] = ()
 
 
 class StoreReply(Value, frozen=True, kw_only=True):
@@ -156,4 +173,6 @@ AnyStoreRequest = (
     | MeasureImages
     | RestoreImages
     | Prune
+    | Poll
+    | Verify
 )

@@ -22,9 +22,6 @@ from swarmbus.kit.model.text import describe_program_failure
 from swarmbus.kit.model.value import Value
 
 CATALOG: Final = "swarmbus-catalog"
-STATES: Final = "swarmbus:states"
-IMAGES: Final = "swarmbus:images"
-"""The colon separates these names from those of volumes."""
 FILE_NAME: Final = "content"
 """The only file in each snapshot."""
 _TAG_PREFIX: Final = "swarmbus-value-"

@@ -11,8 +11,8 @@ from __future__ import annotations
 import fcntl
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile, TemporaryDirectory
 from typing import Final, assert_never
@@ -20,13 +20,13 @@ from typing import Final, assert_never
 import msgspec
 
 from swarmbus.features.recovery.core import store_service as store
-from swarmbus.features.recovery.core.store_service import StoreReply
+from swarmbus.features.recovery.core.store_service import IMAGES, STATES, StoreReply
 from swarmbus.features.recovery.programs.images import ImageRepository
+from swarmbus.features.recovery.programs.inspection import Inspection
+from swarmbus.features.recovery.programs.permissions import check_permissions
 from swarmbus.features.recovery.programs.repositories import (
     CATALOG,
     FILE_NAME,
-    IMAGES,
-    STATES,
     add_snapshot,
     list_snapshots,
     open_for_writing,
@@ -42,7 +42,6 @@ from swarmbus.kit.model.storage.volume_copies import CACHE
 from swarmbus.kit.model.stored_operations import StoredError
 from swarmbus.kit.model.syntax.image_names import get_store_key
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.runtime.clock import SystemClock
 
 _EXPIRED_MAX: Final = 10
 """To save requests, an upload deletes expired states only once there are this many."""
@@ -63,8 +62,12 @@ def run_request(encoded: bytes) -> bytes:
     except msgspec.DecodeError as error:
         raise InvalidArgument(f"the input is not a valid request: {error}") from None
     is_slow = isinstance(request, store.SaveImages | store.RestoreImages | store.Prune)
+    is_inspection = isinstance(request, store.Poll | store.Verify)  # It locks one repository at a time.
     try:
-        with _lock_repository(IMAGES if is_slow else STATES), redirect_stdout(sys.stderr):
+        with (
+            nullcontext() if is_inspection else _lock_repository(IMAGES if is_slow else STATES),
+            redirect_stdout(sys.stderr),
+        ):
             reply = _dispatch(request)
     except SwarmError as error:
         is_unreachable = isinstance(error, Unavailable | PermissionDenied)
@@ -83,10 +86,10 @@ def _lock_repository(name: str) -> Iterator[None]:
 
 
 def _dispatch(request: store.AnyStoreRequest) -> StoreReply:
-    def open_repository(name: str) -> ResticRepository:
+    def open_repository(name: str, cache: str = "cache") -> ResticRepository:
         # The catalog's directory is the same for every key, so that another key is detected.
         where = request.to.rpartition("/")[0] if name == CATALOG else request.to
-        environment = {**os.environ, CACHE: str(Path("cache").resolve())}
+        environment = {**os.environ, CACHE: str(Path(cache).resolve())}
         stall_s = PROBE_STALL_S if isinstance(request, store.Probe) else STALL_S
         repository = ResticRepository(name, where, None, environment, stall_s, hides_name=name != CATALOG)
         repository.was_opened = False  # The cluster has all the content, so a deleted repository is filled again.
@@ -95,8 +98,8 @@ def _dispatch(request: store.AnyStoreRequest) -> StoreReply:
     reply = StoreReply()
     match request:
         case store.Probe():
+            check_permissions(open_repository(CATALOG), open_repository(STATES))
             reply = _list_records(open_repository(CATALOG))
-            open_repository(STATES).probe()
         case store.ReadCatalog() | store.ListStates():
             reply = _list_records(open_repository(CATALOG if isinstance(request, store.ReadCatalog) else STATES))
         case store.AddToCatalog():
@@ -115,6 +118,13 @@ def _dispatch(request: store.AnyStoreRequest) -> StoreReply:
             reply = StoreReply(problems=_read_images(open_repository(IMAGES)).restore(request.images))
         case store.Prune():
             _prune(open_repository(STATES), open_repository(IMAGES), request)
+        case store.Poll():
+            names = (STATES, CATALOG) if request.has_catalog else (STATES,)
+            inspection = Inspection(open_repository, _lock_repository)
+            reply = StoreReply(records=_read_records(*inspection.poll(name) for name in names))
+        case store.Verify():
+            problems, states = Inspection(open_repository, _lock_repository).verify(request)
+            reply = StoreReply(problems=problems, records=_read_records(states))
         case _:
             assert_never(request)
     return reply
@@ -126,8 +136,11 @@ def _read_images(repository: ResticRepository) -> ImageRepository:
 
 def _list_records(repository: ResticRepository) -> StoreReply:
     listing = list_snapshots(repository)
-    records = {each.id: label.record for each in listing.snapshots if (label := read_value(each, _Label)) is not None}
-    return StoreReply(records=records, is_partial=listing.is_partial)
+    return StoreReply(records=_read_records(listing.snapshots), is_partial=listing.is_partial)
+
+
+def _read_records(snapshots: Iterable[Snapshot]) -> dict[str, bytes]:
+    return {each.id: label.record for each in snapshots if (label := read_value(each, _Label)) is not None}
 
 
 def _save_state(repository: ResticRepository, request: store.SaveState) -> StoreReply:
@@ -173,10 +186,6 @@ def _prune(states: ResticRepository, images: ResticRepository, request: store.Pr
     bundles = list_snapshots(images)
     if bundles.is_partial:
         raise _explain_damage(images, "images", "a snapshot is damaged")
-    try:
-        images.check_integrity(SystemClock().wall(), read_all=images.is_damaged(images.list_all_snapshots()))
-    except DataLoss as error:
-        raise _explain_damage(images, "images", error.message) from None
     keys = {*map(get_store_key, request.images), *(*each.images for each in labels if each)}
     images.delete_snapshots(ImageRepository(images, bundles.snapshots).list_unused_bundles(keys))
     images.prune()

@@ -34,7 +34,6 @@ from swarmbus.features.recovery.workflows.settings import (
     write_settings,
 )
 from swarmbus.features.recovery.workflows.state_store import DestinationUnreachable, probe
-from swarmbus.features.volume_backups.core.cluster_jobs import list_overrides
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination, parse_destination
 from swarmbus.features.volume_backups.spec.options import parse_restic_variable_name
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
@@ -96,28 +95,22 @@ async def enable_backups(context: Context, to: str | None, secrets: Mapping[str,
         if known is None:
             await _remove_unused_keys(context, key)
         raise
-    await _apply_settings(context, known, settings, before, is_in_catalog=settings.cluster_id in clusters)
+    await _apply_settings(context, known, settings, before)
 
 
-async def _apply_settings(
-    context: Context, known: Settings | None, settings: Settings, before: BackupReport, *, is_in_catalog: bool
-) -> None:
-    """Store the settings, and discard any record of copies that the destination may not have."""
+async def _apply_settings(context: Context, known: Settings | None, settings: Settings, before: BackupReport) -> None:
+    """Store the settings, and retry the uploads that are failing."""
     to = settings.to
     is_running = (
         known is not None and known.mode is Mode.ENABLED and known.format_location() == settings.format_location()
     )
-    had_copy = any(each.kind == STATE_KIND and each.as_of for each in before.items)
-    was_emptied = is_running and had_copy and not is_in_catalog
-    if was_emptied or not is_running:
+    if not is_running:
         settings = replace(settings, enabled_at=await fetch_cluster_time(context))
     if any(each.is_failing and each.kind in {STATE_KIND, IMAGES_KIND} for each in before.items):
         settings = replace(settings, retries=settings.retries + 1)
     await write_settings(context, settings)
-    if was_emptied:
-        context.output.print_to_stderr(f"warning: {to} has lost this cluster's backups, so they start again")
-    if is_running and (was_emptied or any(each.is_failing for each in before.items)):
-        await run_jobs(context, was_emptied=was_emptied)
+    if is_running and any(each.is_failing for each in before.items):
+        await _run_jobs(context)
     if known is not None and known.to != to:
         context.output.print_to_stderr(f"earlier backups remain in {known.to}: recover them with --from {known.to}")
 
@@ -126,7 +119,7 @@ async def wait_for_first_copy(context: Context, timeout_s: float | None) -> Back
     """Return the report once every item has a copy or a lasting problem. Raises DeadlineExceeded."""
     started_at, printed = await fetch_cluster_time(context), ""
     while True:
-        report = await fetch_report(context)
+        report = await fetch_report(context, checked_since=started_at)
         waited_s = report.at - started_at
         pending = [
             each
@@ -134,13 +127,14 @@ async def wait_for_first_copy(context: Context, timeout_s: float | None) -> Back
             if not each.is_deferred
             and (waited_s < RETRY_WAIT_S if each.is_failing else each.is_copying and each.as_of < started_at)
         ]
-        if not pending or report.mode != Mode.ENABLED:
+        if not (pending or report.is_checking) or report.mode != Mode.ENABLED:
             return report
-        text = format_names((each.title for each in pending), limit=1, separator=" ")
+        names = format_names((each.title for each in pending), limit=1, separator=" ")
+        text = f"copying {names}" if pending else "checking the destination"
         if timeout_s is not None and waited_s >= timeout_s:
-            raise DeadlineExceeded(f"backups are enabled, but are still copying {text}: see `swarmctl backup status`")
+            raise DeadlineExceeded(f"backups are enabled, but are still {text}: see `swarmctl backup status`")
         if text != printed:
-            context.output.print_to_stderr(f"copying {(printed := text)}")
+            context.output.print_to_stderr(printed := text)
         await asyncio.sleep(POLL_S)
 
 
@@ -237,12 +231,9 @@ async def _remove_unused_keys(context: Context, key: str) -> None:
                 await context.client.secrets.remove(name)
 
 
-async def run_jobs(context: Context, *, was_emptied: bool) -> None:
+async def _run_jobs(context: Context) -> None:
     """Upload all volumes now, except those whose jobs stop a service."""
     for job in await context.client.services.list():
         if is_cluster_job(job.spec) and not (job.spec.task.copies and job.spec.task.copies.stop):
             with suppress(NotFound):
-                if was_emptied and not list_overrides(job.spec):  # The leader recreates the job without its history.
-                    await context.client.services.remove(job.id)
-                else:
-                    await context.client.services.update(job.id, with_forced_upload)
+                await context.client.services.update(job.id, with_forced_upload)

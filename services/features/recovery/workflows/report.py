@@ -2,15 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from swarmbus.client.client import call_method
-from swarmbus.features.recovery.messages import GET_REPORT, BackupReport
-from swarmbus.kit.messages.method import Empty
+from swarmbus.features.recovery.messages import GET_REPORT, BackupReport, ReportRequest
+from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.operations.context import Context
 
 ENABLE_COMMAND: Final = "swarmctl backup enable s3://HOST/BUCKET --kit recovery.kit"
+_POLL_S: Final = 0.25
+_QUIET_S: Final = 5.0
+_CHECK_TIMEOUT_S: Final = 4500.0
+"""The leader ends a check earlier, unless it can't store the result."""
 
 
-async def fetch_report(context: Context) -> BackupReport:
-    return await call_method(context.client, GET_REPORT, Empty())
+async def fetch_report(context: Context, checked_since: float = 0.0) -> BackupReport:
+    return await call_method(context.client, GET_REPORT, ReportRequest(checked_since=checked_since))
+
+
+async def fetch_checked_report(context: Context) -> BackupReport:
+    """Return the report after a new check of the destination. Raises DeadlineExceeded."""
+    started_at, is_slow = (await fetch_report(context)).at, False
+    while (report := await fetch_report(context, started_at)).is_checking:
+        if report.at > started_at + _CHECK_TIMEOUT_S:
+            raise DeadlineExceeded("the leader has not finished its check of the backups: run `swarmctl why`")
+        if not is_slow and report.at > started_at + _QUIET_S:
+            context.output.print_to_stderr("checking the backups at the destination")
+            is_slow = True
+        await asyncio.sleep(4 * _POLL_S if is_slow else _POLL_S)
+    return report

@@ -18,14 +18,15 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
+from swarmbus.features.recovery.core.evidence import record_lost_state
 from swarmbus.features.recovery.core.state_capture import REFRESH_S, CapturedState, has_elapsed, is_state_due
 from swarmbus.features.recovery.core.store_service import Prune, SaveImages, StoreReply
 from swarmbus.features.recovery.records import Settings, Status, UploadStatus
 from swarmbus.features.recovery.workflows import state_store
-from swarmbus.features.recovery.workflows.enable import run_jobs
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.stored_operations import limit_text
+from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 
@@ -36,9 +37,30 @@ SLOW_RETRY_MAX_S: Final = 3600.0
 IMAGE_WAIT_S: Final = 30.0
 RECHECK_S: Final = 10.0
 """How often the state is checked after ``IMAGE_WAIT_S``."""
+IDLE_PRUNING_INTERVAL_S: Final = 7 * REFRESH_S
+"""Replaces the daily pruning, which takes many requests, while the state is unchanged."""
 MISSING_IMAGES_MAX: Final = 100
 _Step = Literal["images", "state", "pruning"]
 _TIMEOUTS_S: Final = {"images": 12 * 3600.0, "state": 1800.0, "pruning": 3600.0}
+
+
+class Retries:
+    """Delays the next attempt of each kind of work exponentially."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._attempts: dict[str, tuple[float, float]] = {}
+        """The monotonic time of the next attempt, and the delay before that."""
+
+    def is_due(self, work: str) -> bool:
+        return work not in self._attempts or self._clock.monotonic() >= self._attempts[work][0]
+
+    def postpone(self, work: str, delay_max_s: float) -> None:
+        delay_s = min(2 * self._attempts[work][1], delay_max_s) if work in self._attempts else RETRY_S
+        self._attempts[work] = self._clock.monotonic() + delay_s, delay_s
+
+    def reset(self, work: str) -> None:
+        self._attempts.pop(work, None)
 
 
 class Uploader:
@@ -61,10 +83,29 @@ class Uploader:
         self._store_status = store_status
         self._digest = (-1, "")
         """The version of the store that was last examined, and its digest."""
-        self._retries: dict[str, tuple[float, float]] = {}
-        """For work that has failed, the monotonic time of its next attempt, and the delay before that."""
+        self._status_lock = asyncio.Lock()
+        self._retries = Retries(context.clock)
         self._unreadable: frozenset[str] = frozenset()
-        self._has_read_catalog = False
+
+    @property
+    def status(self) -> Status:
+        return self._status
+
+    async def set_status(self, status: Status) -> None:
+        self._status = status
+        async with self._status_lock:  # The inspector writes concurrently.
+            await self._store_status(self._status)
+
+    async def update(self, **changes: object) -> None:
+        await self.set_status(replace(self._status, **changes))
+
+    async def list_saved_images(self) -> tuple[str, ...] | None:
+        """Return the images that the destination must have, or None if their upload is due."""
+        captured, status = await self._capture(), self._status
+        if captured is None or status.images.pending_since or status.images.digest != _digest_images(captured):
+            return None
+        absent = {*captured.optional_images, *status.missing_images, *self._unreadable}
+        return tuple(each for each in captured.details.images if each not in absent)
 
     async def _record_changes(self) -> CapturedState | None:
         """Capture the state, and record the uploads that it needs. Return None if the leader isn't ready."""
@@ -74,7 +115,7 @@ class Uploader:
             self._digest = captured.version, await asyncio.to_thread(captured.compute_digest, self._key)
         now, status = captured.details.at, self._status
         images = _mark_pending(status.images, _digest_images(captured), now)
-        await self._update(state=_mark_pending(status.state, self._digest[1], now), images=images)
+        await self.update(state=_mark_pending(status.state, self._digest[1], now), images=images)
         return captured
 
     async def upload_changes(self) -> None:
@@ -86,7 +127,7 @@ class Uploader:
             images.pending_since
             or images.error
             or has_elapsed(images.as_of, REFRESH_S, now)
-            or (status.missing_images and self._may_retry("missing images"))
+            or (status.missing_images and self._retries.is_due("missing images"))
         ):
             await self._attempt("images", self._save_images, captured)
             if (captured := await self._record_changes()) is None:
@@ -98,42 +139,25 @@ class Uploader:
                 return
         if is_state_due(self._status, captured.details):
             await self._attempt("state", self._save_state, captured)
-        elif not self._has_read_catalog:  # A cluster that returns after its loss must report that it was recovered.
-            await self._attempt("state", self._check_catalog, captured)
-        elif not self._status.state.pending_since and has_elapsed(self._status.pruning.as_of, REFRESH_S, now):
+            return
+        state, pruning = self._status.state, self._status.pruning
+        interval_s = IDLE_PRUNING_INTERVAL_S if pruning.digest == state.digest else REFRESH_S
+        if not state.pending_since and has_elapsed(pruning.as_of, interval_s, now):
             await self._attempt("pruning", self._prune, captured)
 
     async def _attempt(
         self, step: _Step, work: Callable[[CapturedState], Awaitable[None]], captured: CapturedState
     ) -> None:
-        if not self._may_retry(step):
+        if not self._retries.is_due(step):
             return
         try:
             async with asyncio.timeout(_TIMEOUTS_S[step]):
                 await work(captured)
         except (SwarmError, TimeoutError) as error:
-            self._postpone(step, SLOW_RETRY_MAX_S if step == "pruning" else RETRY_MAX_S)
-            last: UploadStatus = getattr(self._status, step)
-            failed = replace(
-                last,
-                error=limit_text(str(error)) or "timed out",
-                failing_since=last.failing_since or captured.details.at,
-                is_unreachable=isinstance(error, state_store.DestinationUnreachable | state_store.CredentialsRejected),
-            )
-            await self._update(**{str(step): failed})
+            self._retries.postpone(step, SLOW_RETRY_MAX_S if step == "pruning" else RETRY_MAX_S)
+            await self.update(**{str(step): record_failure(getattr(self._status, step), error, captured.details.at)})
         else:
-            self._retries.pop(step, None)
-
-    def _may_retry(self, work: str) -> bool:
-        return work not in self._retries or self._context.clock.monotonic() >= self._retries[work][0]
-
-    def _postpone(self, work: str, delay_max_s: float) -> None:
-        delay_s = min(2 * self._retries[work][1], delay_max_s) if work in self._retries else RETRY_S
-        self._retries[work] = self._context.clock.monotonic() + delay_s, delay_s
-
-    async def _update(self, **changes: object) -> None:
-        self._status = replace(self._status, **changes)
-        await self._store_status(self._status)
+            self._retries.reset(step)
 
     async def _run_slow_request(self, request: SaveImages | Prune) -> StoreReply:
         """Run a request that can take hours, and keep the state's copy current in the meantime."""
@@ -149,44 +173,34 @@ class Uploader:
             return task.result()
 
     async def _save_images(self, captured: CapturedState) -> None:
-        details, is_retry = captured.details, self._may_retry("missing images")
+        details, is_retry = captured.details, self._retries.is_due("missing images")
         # The search for a lost image takes many seconds, which must not delay every state.
         skipped = self._unreadable & captured.optional_images if is_retry else self._unreadable
         request = SaveImages(to=self._destination.to, images=details.images, skipped=tuple(sorted(skipped)))
         problems = (await self._run_slow_request(request)).problems
         missing = tuple(each for each in details.images if each in problems and each not in captured.optional_images)
         if not missing or not self._unreadable.issuperset(missing):
-            self._retries.pop("missing images", None)
-        if missing and self._may_retry("missing images"):
-            self._postpone("missing images", 5 * RETRY_MAX_S)
+            self._retries.reset("missing images")
+        if missing and self._retries.is_due("missing images"):
+            self._retries.postpone("missing images", 5 * RETRY_MAX_S)
         self._unreadable = frozenset(problems)
         saved = UploadStatus(as_of=details.at, digest=_digest_images(captured))
-        await self._update(images=saved, missing_images=missing[:MISSING_IMAGES_MAX])
+        await self.update(images=saved, missing_images=missing[:MISSING_IMAGES_MAX])
 
     async def _save_state(self, captured: CapturedState) -> None:
         details, status = captured.details, self._status
         parts = await asyncio.to_thread(captured.build_parts)
         is_first = await state_store.save_state(self._context, self._destination, parts, details, self._key)
-        if is_first and status.state.as_of:  # The destination was emptied, so all other copies are gone too.
-            await self._update(images=UploadStatus(), emptied_at=details.at, catalog_checked_at=0.0)
-        is_checked = self._has_read_catalog and not has_elapsed(status.catalog_checked_at, REFRESH_S, details.at)
-        if is_first or status.state.error or not is_checked:
-            await self._check_catalog(captured)
-        await self._update(
-            state=UploadStatus(as_of=details.at, digest=self._digest[1]),
-            unavailable=details.unavailable,
-            pruning=status.pruning if status.pruning.as_of else UploadStatus(as_of=details.at),
-        )
-
-    async def _check_catalog(self, captured: CapturedState) -> None:
-        predecessors = [each.cluster_id for each in self._settings.predecessors]
-        recovered_by = await state_store.register_cluster(
-            self._context, self._destination, captured.details.cluster_id, predecessors, self._key
-        )
-        if self._status.emptied_at and not self._status.catalog_checked_at:
-            await run_jobs(self._context, was_emptied=True)  # A job with unchanged data doesn't detect the loss.
-        self._has_read_catalog = True
-        await self._update(catalog_checked_at=captured.details.at, recovered_by=recovered_by)
+        if is_first and status.state.as_of:  # The next poll can no longer see that the destination was emptied.
+            await self.set_status(record_lost_state(self._status))
+        if is_first or status.state.error or not status.state.as_of:
+            predecessors = [each.cluster_id for each in self._settings.predecessors]
+            await state_store.register_cluster(
+                self._context, self._destination, details.cluster_id, predecessors, self._key
+            )
+        if not status.pruning.as_of:  # The destination is new, so there is nothing to delete or verify yet.
+            await self.update(pruning=UploadStatus(as_of=details.at), verification=UploadStatus(as_of=details.at))
+        await self.update(state=UploadStatus(as_of=details.at, digest=self._digest[1]), unavailable=details.unavailable)
 
     async def _prune(self, captured: CapturedState) -> None:
         if self._status.pruning.error:  # An admin may have removed a damaged repository since.
@@ -194,7 +208,16 @@ class Uploader:
             await self._save_images(captured)
         request = Prune(to=self._destination.to, images=captured.details.images)
         await self._run_slow_request(request)
-        await self._update(pruning=UploadStatus(as_of=captured.details.at))
+        await self.update(pruning=UploadStatus(as_of=captured.details.at, digest=self._status.state.digest))
+
+
+def record_failure(last: UploadStatus, error: Exception, now: float) -> UploadStatus:
+    return replace(
+        last,
+        error=limit_text(str(error)) or "timed out",
+        failing_since=last.failing_since or now,
+        is_unreachable=isinstance(error, state_store.DestinationUnreachable | state_store.CredentialsRejected),
+    )
 
 
 def _digest_images(captured: CapturedState) -> str:

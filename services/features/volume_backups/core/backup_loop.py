@@ -21,11 +21,11 @@ from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key,
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
-from swarmbus.features.volume_backups.records import RESTORE_TEST_LABEL
+from swarmbus.features.volume_backups.records import LOST_SNAPSHOT, RESTORE_TEST_LABEL
 from swarmbus.features.volume_backups.system_tasks import Backup, is_same_repository
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_active
-from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
+from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, TaskState
@@ -71,7 +71,7 @@ class VolumeBackupLoop:
             # Without this check, a job with a new destination inherits the previous one's snapshots, and lists backups
             # that its repository doesn't have.
             is_current = task.status.saved and is_same_repository(template.task, service.spec.task)
-            if is_current and (fresh := _record_backup_snapshots(service, task.status.saved)) is not service:
+            if is_current and (fresh := _record_backup_snapshots(service, task)) is not service:
                 steps.append(AtomicWriteStep(key=key, puts=(fresh,)))
             is_stopping = template.task.copies.stop and task.status.state is TaskState.STARTING and is_task_active(task)
             if is_stopping and isinstance(backup := classify_system_task(template.task), Backup):
@@ -100,6 +100,12 @@ def is_for_current_repository(view: StoreView, job: Service, task: Task) -> bool
     return template is not None and is_same_repository(template.task, job.spec.task)
 
 
+def is_last_snapshot_lost(job: Service) -> bool:
+    """Return whether the leader has found a cluster job's newest snapshot missing or damaged."""
+    saved = (job.job_status or JobStatus()).saved
+    return bool(saved) and f"{LOST_SNAPSHOT}={saved[-1].id}" in job.spec.task.container.env
+
+
 def clear_backup_history(job: Service) -> Service:
     """Return a backup job without the snapshots and the restore test result of its previous repository."""
     labels = {key: value for key, value in job.spec.annotations.labels.items() if key != RESTORE_TEST_LABEL}
@@ -125,13 +131,19 @@ def _writes_to_volume(view: PlannerView, task: Task, key: VolumeKey) -> bool:
     return any(each.key == key and not each.mount.read_only for each in iter_local_volume_mounts(task, template, node))
 
 
-def _record_backup_snapshots(service: Service, saved: tuple[SavedVolume, ...]) -> Service:
+def _record_backup_snapshots(service: Service, task: Task) -> Service:
     """Return the backup job's service, updated with the snapshot list that a task reported.
 
-    The service is unchanged unless the reported list has a newer snapshot than the stored list.
+    The service is unchanged unless the reported list has a newer snapshot than the stored list, or replaces a lost one.
     """
-    status = service.job_status or JobStatus()
-    if status.saved and saved[-1].at <= status.saved[-1].at:
+    status, saved = service.job_status or JobStatus(), task.status.saved
+    # The upload that replaces a lost snapshot can have data of the same time.
+    is_replacement = is_last_snapshot_lost(service) and task.job_iteration == status.iteration
+    if (
+        status.saved
+        and saved[-1].at <= status.saved[-1].at
+        and not (is_replacement and saved[-1].id != status.saved[-1].id)
+    ):
         return service
     sizes = {each.id: each for each in status.saved}
     merged = tuple(each if each.size_bytes else sizes.get(each.id, each) for each in saved)

@@ -25,7 +25,7 @@ from swarmbus.features.volume_backups.records import select_job
 from swarmbus.features.volume_backups.system_tasks import Backup
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.volumes import BACKUP_FAILED, BACKUP_INCONSISTENT, BACKUP_UNREACHABLE
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import JobStatus, Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.remedy import get_remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -39,7 +39,7 @@ STALE_GRACE_S: Final = 300.0
 def list_coverage(view: StoreView, now: float, since: float = 0.0) -> list[ItemCoverage]:
     """Return the coverage of all plain volumes and of the features' items, including those without a job.
 
-    A volume's copy from before ``since`` doesn't count, because its job can predate the loss of the destination's content.
+    A volume's copy from before ``since`` doesn't count, because its job can predate the current destination.
     """
     jobs = index_cluster_jobs(view)
     volumes = list_plain_volumes(view.services.values(), view.local_volumes.values(), view.configs.values())
@@ -71,7 +71,9 @@ def get_job_coverage(view: StoreView, job: Service | None, kind: str, name: str,
         return ItemCoverage(kind=kind, name=name)
     backup = classify_system_task(job.spec)
     assert isinstance(backup, Backup), "a cluster job is a backup job"
-    item = ItemCoverage(kind=kind, name=name, as_of=get_backed_up_time(view, job))
+    item = ItemCoverage(kind=kind, name=name, as_of=get_backed_up_time(view, job), repository=backup.repository)
+    if saved := (job.job_status or JobStatus()).saved:
+        item = replace(item, uploaded_at=saved[-1].unchanged_since or saved[-1].at)
     problem = find_worst_backup_problem(view, job, backup)
     if problem is not None and problem.backup_state in {BACKUP_FAILED, BACKUP_INCONSISTENT, BACKUP_UNREACHABLE}:
         is_unreachable = problem.backup_state == BACKUP_UNREACHABLE

@@ -28,6 +28,7 @@ from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
     COPY_SQLITE,
     KEEP_CURRENT,
+    LOST_SNAPSHOT,
     OVERRIDES_LABEL,
     REQUEST,
     SAVE,
@@ -75,7 +76,7 @@ HOURLY: Final = "0 * * * *"
 HOOKS, SCHEDULE, KEEP = "hooks", "schedule", "keep"
 """The entries of ``OVERRIDES_LABEL``. ``HOOKS`` includes ``stop``."""
 _RETRY: Final = RestartPolicy(condition=RestartCondition.ON_FAILURE, delay_s=15.0, max_attempts=1)
-_REQUESTS: Final = frozenset({KEEP_CURRENT, REQUEST, SKIP_UNCHANGED})
+_REQUESTS: Final = frozenset({KEEP_CURRENT, LOST_SNAPSHOT, REQUEST, SKIP_UNCHANGED})
 """The variables through which a command passes a request to a job's next run."""
 _VOLUME_NAME_MAX: Final = 38
 
@@ -105,6 +106,9 @@ class ItemCoverage(Value, frozen=True, kw_only=True):
     name: str
     as_of: float = 0.0
     """The time up to which the copy has the data, or 0 if there is no copy."""
+    uploaded_at: float = 0.0
+    """The time of the last upload's data. A later ``as_of`` means that the data hasn't changed since."""
+    repository: str = ""
     problem: str = ""
     """A clause that names the item. It is empty while the first copy is on schedule."""
     remedy: Remedy = NO_REMEDY
@@ -274,6 +278,17 @@ def collect_overrides(
     return {repository: each for repository, each in found.items() if each != JobOverrides()}
 
 
+def with_lost_snapshot(job: ServiceSpec, lost: Mapping[str, str]) -> ServiceSpec:
+    """Return a job that uploads its data again if its repository is in ``lost``, which has the IDs of snapshots."""
+    backup = _get_backup(job)
+    if backup.repository not in lost:
+        return job
+    env = {each.partition("=")[0]: each for each in job.task.container.env}
+    env[LOST_SNAPSHOT] = f"{LOST_SNAPSHOT}={lost[backup.repository]}"
+    container = replace(job.task.container, env=tuple(env.values()))
+    return replace(job, task=replace(job.task, container=container))
+
+
 def list_job_repositories(view: StoreView) -> set[str]:
     return {_get_backup(each.spec).repository for each in index_cluster_jobs(view).values()}
 
@@ -299,10 +314,13 @@ def _restore_overrides(job: ServiceSpec, overrides: JobOverrides) -> ServiceSpec
 
 
 def choose_default_cron(copy: VolumeCopy) -> str:
-    """Return a schedule that suits the cost of a run: a stop is downtime, and a hook usually writes a full dump."""
+    """Return a schedule that suits the cost of a run: a stop is downtime, and a hook usually writes a full dump.
+
+    Other volumes are copied as often as PostgreSQL, so that a recovered row doesn't refer to a file that is missing.
+    """
     if copy.stop:
         return NIGHTLY
-    return HOURLY if copy.after or copy.before not in {"", f"{COPY_SQLITE} {copy.name}"} else EVERY_FIVE_MINUTES
+    return HOURLY if copy.after or copy.before not in {"", f"{COPY_SQLITE} {copy.name}"} else EVERY_MINUTE
 
 
 def _build_volume_job(destination: ClusterDestination, key: VolumeKey, own: Service | None) -> ServiceSpec:

@@ -19,7 +19,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restor
 from swarmbus.dispatcher.core.local_volumes.protection import Recovery, find_volume_owner
 from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
-from swarmbus.features.volume_backups.core.backup_loop import is_for_current_repository
+from swarmbus.features.volume_backups.core.backup_loop import is_for_current_repository, is_last_snapshot_lost
 from swarmbus.features.volume_backups.core.restore_target import choose_backup_job
 from swarmbus.features.volume_backups.core.stores import (
     Outage,
@@ -65,6 +65,7 @@ from swarmbus.kit.state.view import StoreView
 LISTED_MAX = 10
 BACKUP_OVERDUE_S = 86400.0
 """A backup is overdue this many seconds after its scheduled time, or earlier if the next backup is also due."""
+AWAIT_UPLOAD = suggest("wait for the new upload, and check it with ", swarmctl("backup status"))
 _CONCLUSIVE = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 
 
@@ -174,6 +175,11 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
         description = f"the last backup of {name} failed: {last.error or f'its task is {last.state.name.lower()}'}"
         state = BACKUP_UNREACHABLE if is_unreachable else BACKUP_FAILED
         return build_problem(state, description, rerun, failures[-1].status.applied_at)
+    if is_last_snapshot_lost(job):
+        is_deferred = job.spec.task.copies is not None and job.spec.task.copies.stop
+        upload = swarmctl("volume backup", ref, *select_job("--to", is_cluster=True))
+        remedy = suggest("to upload it before its schedule, run ", upload) if is_deferred else AWAIT_UPLOAD
+        return build_problem(BACKUP_FAILED, f"the lost backup of {name} has not been replaced yet", remedy)
     # A run that uploaded nothing hasn't seen the repository.
     uploaded = next((each.status for each in attempts if each.status.saved), None)
     if uploaded is not None and (other := parse_conflicting_snapshot(uploaded.error)):

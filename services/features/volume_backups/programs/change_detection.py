@@ -8,9 +8,6 @@ Invariants:
 
 from __future__ import annotations
 
-import hashlib
-import os
-import stat
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -35,6 +32,8 @@ class UploadRecord(Value, frozen=True, kw_only=True):
 
     read_all_at: float = 0.0
     """When an upload last read every file."""
+    lost_snapshot: str = ""
+    """The value of ``LOST_SNAPSHOT`` in that upload."""
     at: float = 0.0
     fingerprint: str = ""
     """Covers the data and the job's settings."""
@@ -48,6 +47,9 @@ class UploadRecord(Value, frozen=True, kw_only=True):
     def is_full_read_due(self, now: float) -> bool:
         return not 0 <= now - self.read_all_at < FULL_READ_INTERVAL_S
 
+    def invalidate(self) -> UploadRecord:
+        return UploadRecord(read_all_at=self.read_all_at, lost_snapshot=self.lost_snapshot)
+
     def has_recent_listing(self, now: float) -> bool:
         return bool(self.backups) and 0 <= now - self.at < _LISTING_LIFETIME_S
 
@@ -60,27 +62,6 @@ def read_upload_record(path: Path) -> UploadRecord:
 
 def write_upload_record(path: Path, record: UploadRecord) -> None:
     write_atomic(path, msgspec.json.encode(record))
-
-
-def fingerprint_tree(top: Path) -> str:
-    """Return a hash of the metadata of all files below a directory, or an empty string if any is unreadable."""
-    try:
-        root = top.stat()
-        # Leave out the root's ctime, which changes whenever a job stores its bookmarks.
-        digest = hashlib.sha256(b"%d %d %d %d" % (root.st_ino, root.st_mode, root.st_uid, root.st_gid))
-        pending = [os.fsencode(top)]
-        while pending:
-            with os.scandir(pending.pop()) as entries:
-                paths = sorted(each.path for each in entries)
-            for path in paths:
-                status = os.lstat(path)
-                fields = (path, status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
-                digest.update(b"\0%b\0%d %d %d %d %d" % fields)
-                if stat.S_ISDIR(status.st_mode):
-                    pending.append(path)
-    except OSError:
-        return ""
-    return digest.hexdigest()
 
 
 def settle_timestamps(top: Path) -> None:

@@ -186,7 +186,7 @@ class ResticRepository:
         """
         self.was_opened = self._seen.exists() and self._seen.read_text() == where
         """Whether an earlier command on this node has opened the repository."""
-        self._request = environment.get(records.SKIP_UNCHANGED, "")
+        self._request = environment.get(records.SKIP_UNCHANGED, "") + environment.get(records.LOST_SNAPSHOT, "")
         self._request_file = self._cache / f"{self.destination_id}.request"
         self._new_meaning_marker = self._cache / f"{self.destination_id}.bucket"
         self._has_new_meaning = False
@@ -313,6 +313,10 @@ class ResticRepository:
         if process.code:
             raise self._classify_failure(arguments[0], process)
         return "\n".join(process.output)
+
+    def attempt(self, *arguments: str) -> ResticProcess:
+        """Run restic, and return its process even if it fails. This doesn't wait for an outage to end."""
+        return self._run_until_exit_or_stall(*arguments, is_urgent=True)
 
     @contextmanager
     def stream_restic_output(self, *arguments: str) -> Iterator[IO[bytes]]:

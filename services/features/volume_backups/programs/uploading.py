@@ -25,6 +25,7 @@ from typing import Final
 
 import msgspec
 
+from swarmbus.agent.shell.unchanged_volumes import fingerprint_tree
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core.branches import (
     TOKEN_LENGTH,
@@ -40,7 +41,6 @@ from swarmbus.features.volume_backups.core.branches import (
 from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
 from swarmbus.features.volume_backups.programs.change_detection import (
     UploadRecord,
-    fingerprint_tree,
     read_upload_record,
     settle_timestamps,
     write_upload_record,
@@ -64,7 +64,7 @@ _EXPIRED_SHARE: Final = 0.05
 """To save requests, a frequent job deletes expired snapshots only once they are this share of all snapshots."""
 _CLUSTER_EXPIRED_MIN: Final = 10
 _CLUSTER_PRUNE_INTERVAL: Final = 240
-"""A cluster job prunes after this many uploads. Each adds an index file, which a recovery has to download."""
+"""A cluster job prunes weekly, and after this many uploads. Each adds an index file, which a recovery has to download."""
 _ABANDONED_S: Final = 7 * 86400.0
 """The age at which the pending snapshot of another writer is deleted."""
 _REQUEST_LIFETIME_S: Final = 86400.0
@@ -120,17 +120,19 @@ def _upload_if_changed(
         each for each in repository.open_bookmarks(directory).read() if each.destination == repository.destination_id
     )
     if (newest := next(own, None)) is None or newest.token != last.token or newest.supersedes:
-        last = UploadRecord(read_all_at=last.read_all_at)
+        last = last.invalidate()
     data = fingerprint_tree(directory) if plan.fingerprint is None else plan.fingerprint
-    requests = [os.environ.get(each) for each in (records.SKIP_UNCHANGED, records.KEEP_CURRENT)]
+    requests = [os.environ.get(each) for each in (records.SKIP_UNCHANGED, records.KEEP_CURRENT, records.LOST_SNAPSHOT)]
     inputs = (data, repository.fingerprint_settings(), requests, keep, is_quiesced)
     fingerprint = hashlib.sha256(msgspec.json.encode(inputs)).hexdigest()
     if data and fingerprint == last.fingerprint and last.saved is not None and not last.is_full_read_due(now):
-        saved = last.saved if plan.as_of is None else msgspec.structs.replace(last.saved, at=plan.as_of)
+        saved = last.saved
+        if plan.as_of is not None:
+            saved = msgspec.structs.replace(saved, at=plan.as_of, unchanged_since=saved.at)
         _write_backup_result(last.backups, saved)
         print(f"nothing was uploaded: the data is unchanged since snapshot {saved.id}", flush=True)
         return last
-    write_upload_record(repository.upload_record, UploadRecord(read_all_at=last.read_all_at))
+    write_upload_record(repository.upload_record, last.invalidate())
     if plan.fingerprint is None and not is_quiesced:
         settle_timestamps(directory)
     # The upload of another volume can keep its service stopped, or between its hooks.
@@ -151,21 +153,25 @@ def _upload(
     *,
     is_quiesced: bool,
 ) -> UploadRecord:
-    known = last.backups if last.has_recent_listing(now) and not repository.is_requested else repository.open().backups
+    opened = None if last.has_recent_listing(now) and not repository.is_requested else repository.open()
+    known = last.backups if opened is None else opened.backups
     earlier = [each for each in known if each.series == repository.series]
     bookmarks = repository.open_bookmarks(directory).read()
-    reads_all = last.is_full_read_due(now) and not (is_quiesced or repository.is_archive)
+    lost_snapshot = os.environ.get(records.LOST_SNAPSHOT, "")
+    is_repair = lost_snapshot != last.lost_snapshot  # No earlier snapshot is then known to be intact.
+    reads_all = is_repair or (last.is_full_read_due(now) and not (is_quiesced or repository.is_archive))
     uploader = _Uploader(repository, directory, earlier, plan.tags, now, reads_all=reads_all, is_quiesced=is_quiesced)
     if is_quiesced or repository.is_archive:
         uploader.upload(directory, 0.0)
         outcome = Outcome()
     else:
-        outcome = upload_instant(_describe_run(repository, directory, earlier, bookmarks, now), uploader)
+        run = _describe_run(repository, directory, () if is_repair else earlier, bookmarks, now)
+        outcome = upload_instant(run, uploader)
     warnings = [EARLIER_INSTANT] if outcome.is_earlier else []
     if outcome.problem:
         warnings.append(format_inconsistency(f"its files kept changing, and {outcome.problem}"))
     if (pending := uploader.pending) is None:
-        snapshot, listing = earlier[-1], repository.open()
+        snapshot, listing = earlier[-1], opened or repository.open()
         saved_volume = SavedVolume(id=snapshot.id[:8], at=snapshot.created_at)
         print(f"nothing was uploaded: snapshot {saved_volume.id} remains the newest", flush=True)
     else:
@@ -188,6 +194,7 @@ def _upload(
         problems.append(format_branch_conflict(others[-1].id[:TOKEN_LENGTH], format_timestamp(others[-1].created_at)))
     return UploadRecord(
         read_all_at=now if pending and last.is_full_read_due(now) else last.read_all_at,
+        lost_snapshot=lost_snapshot,
         at=now,
         # Only another upload can show that a problem is resolved, or has the changes after an earlier instant.
         token="" if problems or warnings else snapshot.lineage.token,
@@ -324,9 +331,14 @@ def _check_and_prune_repository(
 
     Deleted backups are also removed from ``listing``.
     """
-    is_damaged = repository.is_damaged(listing)
-    has_history = len(listing.backups) > 1
+    # The leader checks the cluster's repositories, where an old damaged snapshot must not fail the new ones.
+    is_damaged = not repository.is_cluster and repository.is_damaged(listing)
+    has_history = not repository.is_cluster and len(listing.backups) > 1
     is_checked = False
+    weeks = {_iso_year_and_week(now), *(_iso_year_and_week(each.created_at) for each in listing.backups[-2:])}
+    is_prune_due = saved_volume.stored_bytes and (
+        len(weeks) > 1 or not written.lineage.number % _CLUSTER_PRUNE_INTERVAL
+    )
     if is_damaged or (
         has_history and _iso_year_and_week(repository.read_last_integrity_check().at) != _iso_year_and_week(now)
     ):
@@ -356,7 +368,7 @@ def _check_and_prune_repository(
             finally:
                 listing.backups[:] = repository.list_all_snapshots("--no-lock").backups
                 _write_backup_result(listing.backups, saved_volume)
-        if keep and repository.is_cluster and (is_checked or not written.lineage.number % _CLUSTER_PRUNE_INTERVAL):
+        if keep and repository.is_cluster and is_prune_due:
             repository.prune(f"--max-repack-size={CLUSTER_MAINTENANCE_SIZE}")
         elif keep and is_checked:
             repository.prune()
