@@ -5,7 +5,6 @@ Each caller gets its own service. If a caller is killed, its task expires, and a
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final
@@ -19,13 +18,10 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.one_off_tasks import READER_COMMAND, READER_LIFETIME_S, is_reader
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.system_services import ONCE, choose_unused_service_name, remove_service_if_exists
 
-LIFETIME_S: Final = 900
-"""The task exits after this time if the client can't remove it."""
-_COMMAND: Final = ("sleep", str(LIFETIME_S))
-_NAME: Final = re.compile(r"^list-backups-|-inspection(-\d+)?$")
 _NAME_ATTEMPTS: Final = 20
 
 
@@ -57,7 +53,7 @@ async def open_temporary_task(
 async def start_temporary_task(context: Context, spec: ServiceSpec, action: str) -> AsyncIterator[TaskId]:
     """Yield a running task with this spec, which only sleeps."""
     client = context.client
-    container = replace(spec.task.container, command=_COMMAND, args=())
+    container = replace(spec.task.container, command=READER_COMMAND, args=())
     spec = replace_task(spec, container=container, restart=ONCE)
     await _remove_expired_services(context)
     created = await _create_service(context, spec)
@@ -91,14 +87,13 @@ async def _create_service(context: Context, spec: ServiceSpec) -> Service:
 
 
 async def _list_services(context: Context) -> list[Service]:
-    named = (each for each in await context.client.services.list() if _NAME.search(each.name))
-    return [x for x in named if x.spec.task.container.command == _COMMAND and x.spec.task.restart == ONCE]
+    return [each for each in await context.client.services.list() if is_reader(each.spec)]
 
 
 async def _remove_expired_services(context: Context) -> None:
     services = context.client.services
     for service in await _list_services(context):
-        if await fetch_cluster_time(context) - service.meta.created_at < LIFETIME_S:
+        if await fetch_cluster_time(context) - service.meta.created_at < READER_LIFETIME_S:
             continue
         with suppress(NotFound, PermissionDenied):
             tasks = await services.tasks(service.id)

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from swarmbus.agent.core.cleanup import Retention, StorageUsage
 from swarmbus.agent.core.driver_results import Exit, Handle, Observed
-from swarmbus.agent.core.firewall_rules import TaskEndpoint
+from swarmbus.agent.core.firewall_rules import TaskEndpoint, TaskSource
 from swarmbus.agent.core.task_bundle import NodeFacts, TaskBundle
 from swarmbus.agent.core.volume_locks import EngineMounts
 from swarmbus.agent.drivers.task_ports import PortRange
@@ -90,11 +90,13 @@ __all__ = [
     "SupportsProgress",
     "SupportsSignal",
     "SupportsStats",
+    "SupportsTaskSource",
     "SupportsUsageSource",
     "SupportsVolumes",
     "TaskBundle",
     "TaskEndpoint",
     "TaskGone",
+    "TaskSource",
     "Temporary",
     "Unsupported",
     "UsageSource",
@@ -597,6 +599,15 @@ class SupportsFirewall(Protocol):
 
     async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
         """Return the endpoints behind the task's ingress ports. Called before the task starts, and again afterward."""
+        ...
+
+
+@runtime_checkable
+class SupportsTaskSource(Protocol):
+    """A controller whose task's connections the node's firewall can block. Only such a task starts in a rehearsal."""
+
+    async def describe_source(self) -> TaskSource:
+        """Identify the task's packets, before it starts and again afterward. Raises Rejected if that is impossible."""
         ...
 
 

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A task starts only after the kernel has its rules, if the host supports them.
+- A task starts only after the kernel has its rules, if the host supports them. In a rehearsal, it otherwise waits.
 - The rules stay in the kernel while the agent is stopped, and are deleted with the last task that needs them.
 """
 
@@ -12,11 +12,13 @@ import asyncio
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from swarmbus.agent.core.firewall_rules import TaskEndpoint, build_firewall_script, get_table_name
-from swarmbus.agent.drivers.api import SupportsFirewall, Temporary
+from swarmbus.agent.core.firewall_rules import BlockedTask, TaskEndpoint, build_firewall_script, get_table_name
+from swarmbus.agent.drivers.api import Rejected, SupportsFirewall, SupportsTaskSource, Temporary
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, can_run_nft, run
@@ -53,6 +55,13 @@ async def remove_firewall(node_id: str) -> None:
         await run("nft", "-f", "-", input_text=build_firewall_script(node_id, ()))
 
 
+class _Rules(NamedTuple):
+    endpoints: frozenset[TaskEndpoint] = frozenset()
+    blocked: frozenset[BlockedTask] = frozenset()
+    cgroup_ids: frozenset[int] = frozenset()
+    """A rule stops matching if its cgroup is recreated."""
+
+
 class TaskFirewall:
     def __init__(self, node_id: str, worker_dir: Path, owner: TaskOwner) -> None:
         self.is_enabled = False
@@ -63,9 +72,11 @@ class TaskFirewall:
         """Caches the endpoints, so that a restarted agent retains those of a driver that doesn't respond."""
         self._owner = owner
         self._endpoints: dict[TaskId, tuple[TaskEndpoint, ...]] = {}
+        self._blocked: dict[TaskId, BlockedTask] = {}
+        self._blocked_file = worker_dir / "blocked-tasks.json"
         self._refreshes: dict[TaskId, asyncio.Task[None]] = {}
-        self._loaded: set[TaskEndpoint] | None = set()
-        """The endpoints that have rules in the kernel, or None if that is unknown."""
+        self._loaded: _Rules | None = _Rules()
+        """The rules in the kernel, or None if they are unknown."""
         self._lock = asyncio.Lock()
         self._changed = asyncio.Event()
         self._log = Log("firewall")
@@ -80,6 +91,9 @@ class TaskFirewall:
             cached = msgspec.json.decode(self._file.read_bytes(), type=dict[TaskId, tuple[TaskEndpoint, ...]])
             self._endpoints = {task_id: each for task_id, each in cached.items() if task_id in unfinished}
             self._loaded = None
+        with suppress(OSError, msgspec.DecodeError):
+            blocked = msgspec.json.decode(self._blocked_file.read_bytes(), type=dict[TaskId, BlockedTask])
+            self._blocked = {task_id: each for task_id, each in blocked.items() if task_id in unfinished}
         self._owner.spawn("firewall", self._reconcile_loop())
 
     async def _check_support(self) -> None:
@@ -105,13 +119,38 @@ class TaskFirewall:
         except SystemCommandFailed as error:
             raise Temporary(f"cannot load the firewall rules for the task's ports: {error}") from error
 
-    def refresh(self, task_id: TaskId, controller: SupportsFirewall) -> None:
+    async def block(self, task_id: TaskId, controller: SupportsTaskSource | None, hosts: tuple[str, ...]) -> str:
+        """Reject a task's connections to other hosts than these. Return the reason that this fails, or an empty string."""
+        if not self.is_supported:
+            return self.problem
+        if controller is None:
+            return "the task's driver does not support that"
+        try:
+            self._blocked[task_id] = BlockedTask(source=await controller.describe_source(), allowed_hosts=hosts)
+            await self._load_rules()
+        except (Rejected, SystemCommandFailed) as error:
+            self._blocked.pop(task_id, None)  # A rule that the kernel rejects would keep out those of other tasks.
+            return str(error)
+        return ""
+
+    def set_allowed_hosts(self, task_id: TaskId, hosts: tuple[str, ...] | None) -> None:
+        """Change the hosts that a blocked task may connect to. None allows all."""
+        if (blocked := self._blocked.pop(task_id, None)) is not None:
+            if hosts is not None:
+                self._blocked[task_id] = replace(blocked, allowed_hosts=hosts)
+            self._changed.set()
+
+    def refresh(self, task_id: TaskId, ports: SupportsFirewall | None, source: SupportsTaskSource | None) -> None:
         """Update a started task's rules in the background, so that a failure doesn't affect the task."""
-        self._cancel_refresh(task_id)
-        self._refreshes[task_id] = self._owner.spawn("endpoints", self._protect_with_retries(task_id, controller))
+        if ports is not None or task_id in self._blocked:
+            self._cancel_refresh(task_id)
+            self._refreshes[task_id] = self._owner.spawn(
+                "endpoints", self._refresh_with_retries(task_id, ports, source)
+            )
 
     def release(self, task_id: TaskId) -> None:
         self._cancel_refresh(task_id)
+        self.set_allowed_hosts(task_id, None)
         if self._endpoints.pop(task_id, ()):
             self._changed.set()
 
@@ -119,10 +158,17 @@ class TaskFirewall:
         if (refresh := self._refreshes.pop(task_id, None)) is not None:
             refresh.cancel()
 
-    async def _protect_with_retries(self, task_id: TaskId, controller: SupportsFirewall) -> None:
+    async def _refresh_with_retries(
+        self, task_id: TaskId, ports: SupportsFirewall | None, source: SupportsTaskSource | None
+    ) -> None:
         while True:
             try:
-                return await self.protect(task_id, controller)
+                if source is not None and task_id in self._blocked:
+                    current = await source.describe_source()
+                    if task_id in self._blocked:
+                        self._blocked[task_id] = replace(self._blocked[task_id], source=current)
+                        self._changed.set()
+                return None if ports is None else await self.protect(task_id, ports)
             except Exception as error:  # noqa: BLE001 - a driver error must not stop the agent
                 self._log.debug("failed to update task's firewall rules", task=task_id, reason=str(error))
             await asyncio.sleep(VERIFY_INTERVAL_S)
@@ -142,16 +188,32 @@ class TaskFirewall:
 
     async def _load_rules(self, *, verify: bool = False) -> None:
         async with self._lock:
-            wanted = {*endpoints for endpoints in self._endpoints.values()}
-            if wanted == self._loaded and not (verify and wanted and await self._is_flushed()):
+            wanted = self._collect_rules()
+            if wanted == self._loaded and not (verify and wanted != _Rules() and await self._is_flushed()):
                 return
             self._loaded = None
             with suppress(OSError):  # A full disk must not leave tasks unprotected.
                 self._file.write_bytes(msgspec.json.encode(self._endpoints))
-            await run("nft", "-f", "-", input_text=build_firewall_script(self._node_id, wanted))
+                if self._blocked or self._blocked_file.exists():
+                    self._blocked_file.write_bytes(msgspec.json.encode(self._blocked))
+            script = build_firewall_script(self._node_id, wanted.endpoints, wanted.blocked)
+            await run("nft", "-f", "-", input_text=script)
             self._loaded = wanted
+
+    def _collect_rules(self) -> _Rules:
+        """Return the wanted rules. nft rejects a cgroup that doesn't exist, such as that of a task that has exited."""
+        cgroup_ids, blocked = {}, set()
+        for task in self._blocked.values():
+            for path in task.source.cgroups:
+                with suppress(FileNotFoundError):
+                    cgroup_ids[path] = Path(path).stat().st_ino
+            cgroups = tuple(each for each in task.source.cgroups if each in cgroup_ids)
+            blocked.add(replace(task, source=replace(task.source, cgroups=cgroups)))
+        endpoints = frozenset(*each for each in self._endpoints.values())
+        return _Rules(endpoints, frozenset(blocked), frozenset(cgroup_ids.values()))
 
     async def _is_flushed(self) -> bool:
         with suppress(SystemCommandFailed):
-            return "drop" not in await run("nft", "list", "table", "inet", get_table_name(self._node_id))
+            rules = await run("nft", "list", "table", "inet", get_table_name(self._node_id))
+            return "drop" not in rules and "reject" not in rules
         return True

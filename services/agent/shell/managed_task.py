@@ -10,7 +10,7 @@ from msgspec import Struct, field
 
 from swarmbus.agent.core.task import REMOVE_ATTEMPTS_MAX, TaskStateMachine
 from swarmbus.agent.core.volume_locks import WritableLocation
-from swarmbus.agent.drivers.api import Controller, SupportsFirewall
+from swarmbus.agent.drivers.api import Controller, SupportsFirewall, SupportsTaskSource
 from swarmbus.agent.shell.log_archive import LogArchive
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
@@ -30,6 +30,8 @@ class ManagedTask(Struct, eq=False):
     controller: Controller | None = None
     firewall_source: SupportsFirewall | None = None
     """The driver's controller, if the firewall protects the task's ports."""
+    packet_source: SupportsTaskSource | None = None
+    """The driver's controller, if the firewall can block the task's connections."""
     operation: asyncio.Task[None] | None = None
     cancelled: set[asyncio.Task[None]] = field(default_factory=set)
     """Canceled operations that may not have returned yet."""

@@ -71,10 +71,11 @@ from swarmbus.kit.messages.session import AssignedTask, Assignments
 from swarmbus.kit.model.ids import TaskId, VolumeId
 from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
 from swarmbus.kit.model.objects import SpecVersion, Task, TaskStatus
+from swarmbus.kit.model.objects_part import get_data_store_name
 from swarmbus.kit.model.previous_release.linked_paths import without_links
 from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.reasons import ReasonCode
+from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
 from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
@@ -236,6 +237,7 @@ class TaskRunner:
         for assigned in message.tasks:
             if (entry := self.entries.get(assigned.task.id)) is not None:
                 self._apply_port_access(entry)
+                self._firewall.set_allowed_hosts(entry.task.id, assigned.allowed_hosts)
         self._discard_orphans()
         self.retry_volume_blocked_tasks()
         self._overlay.notify_tasks_changed()
@@ -583,12 +585,26 @@ class TaskRunner:
 
     async def _update_firewall(self, entry: ManagedTask, operation: DriverOperation) -> None:
         """Protect a task's ports before it starts, and update the rules once it has started or was adopted."""
-        if entry.firewall_source is None:
-            return
         if operation is DriverOperation.START:
-            await self._firewall.protect(entry.task.id, entry.firewall_source)
+            if entry.firewall_source is not None:
+                await self._firewall.protect(entry.task.id, entry.firewall_source)
+            await self._block_connections(entry)
         elif operation in {DriverOperation.READY, DriverOperation.WAIT}:
-            self._firewall.refresh(entry.task.id, entry.firewall_source)
+            self._firewall.refresh(entry.task.id, entry.firewall_source, entry.packet_source)
+
+    async def _block_connections(self, entry: ManagedTask) -> None:
+        """Keep a rehearsal's task from connecting to hosts outside the cluster. Raises Temporary if that fails."""
+        assigned = self._worker.get_assignment(entry.task.id)
+        if assigned is None and not entry.was_running:
+            raise api.Temporary("waiting for the task's assignment")
+        if assigned is None or assigned.allowed_hosts is None:
+            return
+        problem = await self._firewall.block(entry.task.id, entry.packet_source, assigned.allowed_hosts)
+        # A managed database has to run to restore its data.
+        if problem and not (entry.was_running or get_data_store_name(entry.spec.annotations)):
+            raise api.Temporary(Reason(code=ReasonCode.CONNECTIONS_OPEN, detail=problem))
+        if latest := self._worker.get_assignment(entry.task.id):  # It can have changed while the rules were loaded.
+            self._firewall.set_allowed_hosts(entry.task.id, latest.allowed_hosts)
 
     def _handle_missing_controller(
         self, entry: ManagedTask, operation: DriverOperation, error: NoSuchDriver | TemplateError
@@ -649,6 +665,8 @@ class TaskRunner:
             self._apply_port_access(entry)
             if self._firewall.is_enabled and bundle.ports and isinstance(entry.controller, api.SupportsFirewall):
                 entry.firewall_source = entry.controller
+            if self._firewall.is_enabled and isinstance(entry.controller, api.SupportsTaskSource):
+                entry.packet_source = entry.controller
             if copy is not None:
                 entry.controller = VolumeCopyController(
                     entry.controller, bundle, copy, self._copies, is_background=is_background_copy(entry.spec.task)

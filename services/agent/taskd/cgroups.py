@@ -234,6 +234,10 @@ class NodeCgroups:
         return tuple(limit for limit in LIMITS if limit not in enforced)
 
     @property
+    def v2_directory(self) -> str:
+        return next((tree.base for tree in self._trees if tree.version == 2), "")
+
+    @property
     def kill_mechanism(self) -> str:
         """The mechanism that kills a whole task: ``cgroup``, ``freezer``, or ``process-group``."""
         if _supports_atomic_kill(self._trees):

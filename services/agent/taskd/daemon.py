@@ -209,6 +209,7 @@ class Daemon:
             self._settings.tasks_dir,
             self._cgroups.kill_mechanism,
             self._cgroups.unenforced_limits,
+            self._cgroups.v2_directory,
         )._asdict()
 
     def _handle_start_task(self, _: Connection, request: records.Json) -> records.Json:

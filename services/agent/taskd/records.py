@@ -113,6 +113,8 @@ class TaskdVersionInfo(NamedTuple):
     """The mechanism that kills a whole task: ``cgroup``, ``freezer``, or ``process-group`` if no cgroup can be used."""
     unenforced: tuple[str, ...] = ()
     """Limits that are not enforced here: ``cpu``, ``memory``, ``pids``."""
+    cgroup: str = ""
+    """The directory in the v2 hierarchy that has the cgroups of ordinary tasks, if there is one."""
 
 
 def spec_to_json(spec: TaskSpec) -> Json:

@@ -30,6 +30,7 @@ _ASCII_FALLBACKS = {"…": "...", "→": ">", "×": "x", "·": ".", "━": "=", 
 """ASCII replacements for the non-ASCII characters that swarmbus prints. Other unencodable characters become ``?``."""
 CONTROL_CHARS = re.compile("[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 """Matches the characters that can control a terminal, start a line, or reorder text. A tab can't."""
+_SUGGESTED_COMMAND = r"(?:^|`|[ &:|] )swarmctl (?!-|(?:static|context|init|uninstall)\b)"
 
 
 class SafeText(str):
@@ -71,6 +72,8 @@ class CommandOutput:
         """The message to print if the command is interrupted, loses its connection, or times out now."""
         self.is_exact = False
         """Whether a flag, such as ``--no-trunc`` or ``--json``, has requested output that isn't shortened."""
+        self.selection = ""
+        """The flag that suggested commands need to reach the same cluster, such as ``-s trial``."""
 
     def should_shorten(self, stream: TextIO) -> bool:
         """Return whether to shorten digests, IDs, and tables on a stream. Output that a script may read never is."""
@@ -80,9 +83,14 @@ class CommandOutput:
         """Return a message with short digests and IDs, if the stream's output should be shortened."""
         return shorten_references(text) if self.should_shorten(stream) else text
 
+    def _select_cluster(self, text: str) -> str:
+        return (
+            re.sub(_SUGGESTED_COMMAND, lambda found: f"{found[0]}{self.selection} ", text) if self.selection else text
+        )
+
     def print_message(self, text: str) -> None:
         """Print one line of a plan or an explanation. For data, such as an ID or a file, use ``print_line``."""
-        self.print_line(self.shorten(text, self.out))
+        self.print_line(self.shorten(self._select_cluster(text), self.out))
 
     def print_line(self, text: str = "") -> None:
         """Print one line. Unless it is ``SafeText``, control characters and line breaks are replaced with spaces."""
@@ -95,7 +103,7 @@ class CommandOutput:
 
     def print_to_stderr(self, text: str) -> None:
         """Print one or more lines to standard error, without control characters or credentials."""
-        text = self.shorten(text, self.err)
+        text = self.shorten(self._select_cluster(text), self.err)
         self.err.write(
             "\n".join(replace_control_chars(line, allowed="\t") for line in redact_credentials(text).split("\n")) + "\n"
         )

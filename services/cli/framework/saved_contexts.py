@@ -38,8 +38,10 @@ class SavedContexts:
         self.addresses: dict[str, str] = {}
         self.current = ""
         """The default context. If empty, commands use a node on this host."""
+        self.rehearsals: set[str] = set()
+        """The contexts that can't become the current one, because a deployment would then miss production."""
         if os.path.exists(self._file):
-            self.addresses, self.current = _load_contexts(self._file)
+            self.addresses, self.current, self.rehearsals = _load_contexts(self._file)
 
     def get_credential_path(self, name: str) -> str:
         return f"{self._directory}/{name}.credential"
@@ -51,11 +53,14 @@ class SavedContexts:
         from swarmbus.kit.runtime.files import write_atomic  # noqa: PLC0415
 
         Path(self._file).parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(Path(self._file), dumps({"addresses": self.addresses, "current": self.current}, indent=2).encode())
+        stored: dict[str, object] = {"addresses": self.addresses, "current": self.current}
+        if rehearsals := sorted(self.rehearsals & self.addresses.keys()):
+            stored["rehearsals"] = rehearsals
+        write_atomic(Path(self._file), dumps(stored, indent=2).encode())
 
 
-def _load_contexts(path: str) -> tuple[dict[str, str], str]:
-    """Return the addresses by name and the current context from a contexts file.
+def _load_contexts(path: str) -> tuple[dict[str, str], str, set[str]]:
+    """Return the addresses by name, the current context, and the rehearsals from a contexts file.
 
     Raises UsageError if the file is corrupt, so that a command never goes to the wrong cluster.
     """
@@ -66,7 +71,7 @@ def _load_contexts(path: str) -> tuple[dict[str, str], str]:
             stored = load(file)
         addresses, current = stored["addresses"], stored["current"]
         if current in {"", *addresses} and all(isinstance(each, str) for each in addresses.values()):
-            return addresses, current
+            return addresses, current, set(stored.get("rehearsals", ()))
         reason = "it does not contain valid names and addresses"
     except OSError as error:
         reason = error.strerror or str(error)

@@ -48,6 +48,7 @@ async def _add_context(context: Context, flags: argparse.Namespace) -> None:
         contexts.addresses[flags.name] = flags.address
     else:
         contexts.addresses[flags.name] = _save_credential(contexts, flags.name, flags.credential)
+    contexts.rehearsals.discard(flags.name)
     contexts.current = contexts.current or flags.name
     contexts.save()
     clear_learned_managers(flags.name)
@@ -108,6 +109,11 @@ _NAME_ARGUMENT = argument("name", metavar="CONTEXT", help=f"name of a context, o
 @declare_command("use", "set the current context", _NAME_ARGUMENT, needs_node=False)
 async def _use_context(context: Context, flags: argparse.Namespace) -> None:
     contexts = _load_contexts_requiring_name(flags.name)
+    if flags.name in contexts.rehearsals:
+        hint = (
+            f"add `-s {flags.name}` to each command, or add the context again if the rehearsal has replaced production"
+        )
+        raise UsageError(f"context {flags.name} is a rehearsal, so it cannot be the current context", hint)
     contexts.current = "" if flags.name == LOCAL_CONTEXT else flags.name
     contexts.save()
 

@@ -20,6 +20,7 @@ from swarmbus.dispatcher.core.metrics.metric_commands import choose_metric_comma
 from swarmbus.dispatcher.core.permissions.image_logins import list_login_tasks
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
 from swarmbus.dispatcher.core.routing.addresses import address_of_node
+from swarmbus.dispatcher.core.sessions.allowed_hosts import changes_allowed_hosts
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.core.sessions.node_status import NodeUpdate
@@ -347,9 +348,11 @@ class AgentStreams:
                 self._on_node_change(event.object, is_removed=event.new is None)
                 for task in list_tasks_after_node_change(self._state, event):
                     self._resend_task(task)
+                self._resend_allowed_hosts(event)
             elif event.table is Table.CLUSTER:
                 if is_pinning_setting_changed(event.old, event.new):
                     self._resend_pinned_volumes(self._state.tasks.values())
+                self._resend_allowed_hosts(event)
                 self.notify()
 
     def on_task_drained(self, task: Task) -> None:
@@ -441,6 +444,11 @@ class AgentStreams:
         for task in tasks:
             spec = get_task_spec(self._state, task)
             if task.status.state < TaskState.RUNNING and spec is not None and has_mounts(spec.task):
+                self._resend_task(task)
+
+    def _resend_allowed_hosts(self, event: ObjectChangeEvent) -> None:
+        if changes_allowed_hosts(self._state, event):
+            for task in self._state.tasks.values():
                 self._resend_task(task)
 
     def _resend_task(self, task: Task) -> None:

@@ -33,6 +33,7 @@ from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecove
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, Object, Service
+from swarmbus.kit.model.status.backup_messages import format_fallback
 from swarmbus.kit.model.status.remedy import Remedy, suggest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -116,7 +117,7 @@ def _suggest_replacement(database: Database) -> Remedy:
 
 
 class _Search:
-    """Finds the copy of one database. A source that can't be read is never skipped for an older one."""
+    """Finds the copy of one database. Only the user can choose an older copy instead of one that can't be read."""
 
     def __init__(
         self, reader: SourceReader, saved: SavedDatabase, sources: Sequence[RecoverySource], at: float | None
@@ -126,6 +127,8 @@ class _Search:
         self._names: dict[RemoteCopy, str] = {}
         self._sizes: dict[str, int] = {}
         self._warnings: list[str] = []
+        self._damage = ""
+        """Describes a copy that can't be read, and that may be newer than the selected one."""
 
     async def find_copy(self, item: DataItem) -> DataItem | None:
         """Return the item with its copy, if it has one. Raises DataLoss if the copies are damaged."""
@@ -152,9 +155,14 @@ class _Search:
                 try:
                     manifest = await self._read_manifest(source, point.copy)
                 except DataLoss as error:
-                    self._warn(f"has a damaged copy of {format_timestamp(point.copy.at)} ({error})")
+                    self._damage = self._damage or f"the copy of {format_timestamp(point.copy.at)} is damaged ({error})"
                     copies.remove(point.copy)
                     continue
+                if self._damage:
+                    damage, copy = f"cannot restore database {database.name}: {self._damage}", point.copy
+                    text = format_fallback(damage, copy.snapshot_id, format_timestamp(copy.at))
+                    problem = ItemProblem(kind=ProblemKind.UNREADABLE, text=text, fallback_id=copy.snapshot_id)
+                    return replace(item, service_ids=(), as_of=point.as_of, problem=problem)
                 if not history.is_same_instance(point.copy.tags.volume, wanted):
                     self._warn(
                         "has the data from before its last promotion or recovery, because no later copy is usable"
@@ -162,8 +170,8 @@ class _Search:
                 if not is_only_history(point.copy, [x for x in copies if self._names[x] == self._names[point.copy]]):
                     self._warn("was copied from several disks, and `swarmctl db restore --at` lists the other branches")
                 return self._describe(item, source, point, manifest)
-            if self._warnings:
-                raise DataLoss(self._warnings[-1])
+        if self._damage:
+            raise DataLoss(self._damage)
         return None
 
     def _warn(self, clause: str) -> None:
@@ -173,7 +181,7 @@ class _Search:
         database, server, _ = self.saved
         listing = check_listing(await self._reader(source, name + DATABASE_REPOSITORY_SUFFIX))
         if listing.is_partial:
-            self._warn("has a copy that restic cannot load, which may be the newest")
+            self._damage = "a snapshot is unreadable, and may be the newest"
         listed = remote_backup.parse_snapshots(listing.snapshots)
         copies = [each for each in listed if recovery_points.can_open(database, server.id, each)]
         if self.at is None and source is self._sources[0] and source.until is not None:
@@ -236,7 +244,11 @@ async def _recover_item(
         copy = (point, download)
     else:
         await recovery.restore_expiry(context, saved, (each for each in objects if isinstance(each, Config)))
-    as_of, warnings = await recovery.recover_database(context, saved, copy, node_id, is_rehearsal=is_rehearsal)
+    try:
+        as_of, warnings = await recovery.recover_database(context, saved, copy, node_id, is_rehearsal=is_rehearsal)
+    except FailedPrecondition as error:
+        error.add_note(f"if no copy can be restored: {_suggest_replacement(saved.database)}")
+        raise
     return RecoveredItem(as_of=as_of, warnings=(*details.warnings, *warnings))
 
 

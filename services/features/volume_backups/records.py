@@ -100,8 +100,7 @@ INSTANT_TAG_PREFIX: Final = "swarmbus-instant-"
 RESTIC_RUNTIME: Final = "restic"
 """The name of the runtime with ``bin/restic``. A task without that runtime uses the restic of its node."""
 INSPECT_REPOSITORY: Final = ("swarmctl", "volume", "inspect-repository")
-"""Takes the arguments of ``LIST_SNAPSHOTS``, and prints a ``Listing``. A failure to list is part of that result."""
-LIST_SNAPSHOTS: Final = ("swarmctl", "volume", "list-snapshots")
+"""Takes a repository's name and location, and prints a ``Listing``. A failure to list is part of that result."""
 PROBE: Final = ("swarmctl", "volume", "probe")
 READ_SNAPSHOT_FILE: Final = ("swarmctl", "volume", "read-file")
 UNREACHABLE_EXIT_CODE: Final = 5

@@ -182,6 +182,8 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     port_access: dict[str, PortAccess] = {}
     """By target port, such as ``80/tcp``. It is set only for a node without a firewall for task ports."""
     app_role: AppRole = AppRole.SERVICE
+    allowed_hosts: tuple[str, ...] | None = None
+    """In a rehearsal, the only addresses of other hosts that the task may connect to."""
 
 
 class AssignedVolume(Value, frozen=True, kw_only=True):

@@ -29,6 +29,8 @@ class Activity(StrEnum):
     """The creation of backup jobs, and their scheduled runs."""
     CERTIFICATES = "certificates"
     """ACME orders and renewals."""
+    CONNECTIONS = "connections"
+    """The connections that users' tasks open to hosts outside the cluster."""
     SCHEDULES = "schedules"
     """The scheduled runs of jobs other than backups."""
 

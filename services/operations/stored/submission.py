@@ -49,11 +49,12 @@ async def submit_operation(
 async def follow_operation(context: Context, operation: StoredOperation) -> bytes:
     """Print an operation's output until it finishes or is blocked. Return its encoded result, or raise its error."""
     output, cursor, earlier = context.output, "", context.output.on_interrupt
-    output.on_interrupt = (
-        f"the {operation.scope.title} continues in the cluster: follow it with {operation.format_command('wait')}, "
-        f"or undo it with {operation.format_command('cancel')}"
-    )
     while True:
+        output.on_interrupt = (
+            f"the {operation.scope.title} continues in the cluster: follow it with {operation.format_command('wait')}"
+        )
+        if operation.can_be_undone:
+            output.on_interrupt += f", or undo it with {operation.format_command('cancel')}"
         reply = await _retry(partial(context.client.operations.follow, operation.id, cursor))
         cursor, operation, outcome = reply.cursor, reply.operation, reply.outcome
         for line in reply.lines:

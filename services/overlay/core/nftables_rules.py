@@ -11,12 +11,10 @@ Each script is one transaction and can be reloaded at any time.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address, ip_network
 
 from swarmbus.kit.messages.overlay import NAMESPACE_ADDRESS_RANGE, OverlayNetwork
-from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.subnets import Subnet, subnets_overlap
 from swarmbus.overlay.core.forwarded_ports import ForwardedPort
 from swarmbus.overlay.core.kernel_state import network_device_name
@@ -357,13 +355,6 @@ def _declare_bridge_port_sets(table: str) -> list[str]:
         lines.append(f"add set bridge {table} taken_{family} {{ type {kind}; }}")
         lines.append(f"add set bridge {table} owned_{family} {{ type ifname . {kind}; }}")
     return lines
-
-
-def derive_uplink_addresses(node: NodeId) -> tuple[str, str]:
-    """Return the link-local addresses of both ends of a node's uplink. They differ between nodes on the same host."""
-    number = int.from_bytes(hashlib.sha256(node.encode()).digest()[:2], "big") & 0x7EFE | 0x0100
-    first = (169 << 24) + (254 << 16) + number
-    return str(ip_address(first)), str(ip_address(first + 1))
 
 
 def build_masquerade_rules(table: str, device: str) -> str:

@@ -27,6 +27,7 @@ from swarmbus.kit.messages.overlay import (
     WatchOverlays,
 )
 from swarmbus.kit.model.ids import NetworkId, NodeId
+from swarmbus.kit.model.networking.ip_addresses import derive_uplink_addresses
 from swarmbus.kit.runtime.host.overlay_support import overlay_namespace_path
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, find_command_path, run
 from swarmbus.overlay.core import nftables_rules
@@ -368,14 +369,14 @@ class KernelNetworking:
     @property
     def host_address(self) -> str:
         """The node's address on the uplink."""
-        return nftables_rules.derive_uplink_addresses(self._node)[0]
+        return derive_uplink_addresses(self._node)[0]
 
     async def connect_namespace_to_host(self) -> None:
         """Connect the overlay namespace to the node, so that tasks without an engine and the node's networks can reach
         each other.
         """
         device = self._make_device_name("u")
-        mine, theirs = nftables_rules.derive_uplink_addresses(self._node)
+        mine, theirs = derive_uplink_addresses(self._node)
         if not await _device_exists(device):
             await run(
                 "ip", "link", "add", device, "type", "veth", "peer", "name", nftables_rules.UPLINK, "netns", self.netns
@@ -412,7 +413,7 @@ class KernelNetworking:
 
         With ``remove``, delete the routes instead.
         """
-        _, theirs = nftables_rules.derive_uplink_addresses(self._node)
+        _, theirs = derive_uplink_addresses(self._node)
         verb, next_hop = ("del", "") if remove else ("replace", f" via {theirs} dev {self._make_device_name('u')}")
         lines = [f"route {verb} {address}{next_hop}\n" for address in addresses if ":" not in address]
         if lines:

@@ -19,10 +19,10 @@ import pytest
 
 from swarmbus.agent.drivers.docker.spec import TASK_LABEL
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.networking.ip_addresses import derive_uplink_addresses
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.runtime.host.overlay_support import missing_overlay_requirement
-from swarmbus.overlay.core.nftables_rules import derive_uplink_addresses
 from tests.support.clients.task_client import fetch
 from tests.support.hosts.engine_hosts import EngineHosts
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason

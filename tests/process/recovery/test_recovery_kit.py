@@ -28,7 +28,8 @@ def test_recovery_kit_restores_lost_cluster_after_harmless_rehearsal(tmp_path: P
             before = shop.list_bucket()
             assert f"https://{HOST}:{shop.port}" in run(node, *recover, "--rehearse").stdout
             assert shop.visit("/trial") == "hello migrated order1 trial"
-            assert not client.services.tasks("shop_worker")
+            assert [each.status.state for each in client.services.tasks("shop_worker")] == [TaskState.RUNNING]
+            assert "is a rehearsal" in run(node, "service", "ls").stderr
             assert "with --rehearse" in run(node, *recover, code=1).stderr
         assert before
         assert shop.list_bucket() == before

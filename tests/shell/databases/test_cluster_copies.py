@@ -119,7 +119,7 @@ def test_restore_of_idle_time_after_last_snapshot_uses_its_end(monkeypatch: pyte
     monkeypatch.setattr(remote_backup, "select_download_nodes", lambda nodes, *_: nodes)
     assert cluster.run(lambda context: remote_backup.download_archive(context, SINGLE, "new", [cluster.server_node]))
     assert remote_backup.download_copy.call_args.args[1].repository.to == DESTINATION.to
-    remote_backup.list_remote_copies.side_effect = FailedPrecondition("repository does not exist")
+    remote_backup.list_remote_copies.return_value = []
     with pytest.raises(FailedPrecondition, match="has uploaded are missing"):
         cluster.run(lambda context: remote_backup.download_archive(context, SINGLE, "new", [cluster.server_node]))
 

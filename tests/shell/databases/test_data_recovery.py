@@ -283,13 +283,13 @@ def test_recovery_uses_neither_copy_of_namesake_nor_confined_copy(bucket: Bucket
     assert (item.problem.kind, item.service_ids) == (ProblemKind.NO_COPY, ())
 
 
-def test_recovery_skips_damaged_copy_with_warning(bucket: Bucket) -> None:
+def test_recovery_uses_older_copy_only_when_chosen(bucket: Bucket) -> None:
     lost = build_cluster(create("prod"))
     older = bucket.upload(lost)
     bucket.damaged.add(bucket.upload(lost))
     item = list_items(save(lost))["prod"]
-    assert item.snapshot_id == older
-    assert "a pack is missing" in item.details
+    assert (item.snapshot_id, item.problem.fallback_id) == ("", older)
+    assert list_items(save(lost), replace(FIRST, chosen=(older[:12],)))["prod"].snapshot_id == older
     bucket.damaged.add(older)
     assert list_items(save(lost))["prod"].problem.kind is ProblemKind.UNREADABLE
 

@@ -54,9 +54,11 @@ def archives(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restore_sources, "_fetch_periods", AsyncMock(return_value=(Period(start=100.0, end=4e9),)))
 
 
-def store_copies(monkeypatch: pytest.MonkeyPatch, *manifests: Manifest, tags: CopyTags = TAGS) -> None:
+def store_copies(monkeypatch: pytest.MonkeyPatch, *manifests: Manifest, tags: CopyTags = TAGS, **fields: bool) -> None:
     """Store snapshots of the first instance, a second apart from 490 on. The default tags are those of 0.4.0."""
-    copies = {RemoteCopy(snapshot_id=str(n), at=490.0 + n, tags=tags): each for n, each in enumerate(manifests)}
+    copies = {
+        RemoteCopy(snapshot_id=str(n), at=490.0 + n, tags=tags, **fields): each for n, each in enumerate(manifests)
+    }
     repository = remote_backup.Repository("s3://host/bucket", BackupRepository("shop.database", (), ()), "")
 
     @asynccontextmanager
@@ -94,6 +96,15 @@ def test_restore_uses_archive_that_served_name(at: float | None, expected: Datab
 def test_restore_is_rejected_when_same_users_lack_earlier_archive(databases: tuple[Database, ...]) -> None:
     with pytest.raises(FailedPrecondition, match=f"archive {FIRST.archive_volume} was removed"):
         resolve(*databases, at=400.0)
+
+
+def test_restore_takes_older_copy_only_when_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lifecycle, "describe_volume_outage", AsyncMock(return_value="its node is down"))
+    store_copies(monkeypatch, FULL, may_be_outdated=True)
+    database, instance = replace(OLD, name="shop", former_name=""), f"{FIRST.archive_volume}@0"
+    with pytest.raises(FailedPrecondition, match=f"(?s)unreadable.*--instance {instance} "):
+        resolve(database, at=None)
+    assert resolve(database, at=None, instance=instance).download.snapshot_id == "0"
 
 
 def test_restore_needs_choice_before_first_term() -> None:

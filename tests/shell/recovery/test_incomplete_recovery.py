@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
-from swarmbus.features.databases.workflows import recovery
+from swarmbus.features.databases.workflows import promote, recovery
 from swarmbus.features.recovery.core.catalog import SavedCluster
 from swarmbus.features.recovery.core.progress import RecoveryRequest, Verification
 from swarmbus.features.recovery.core.settings import find_settings
@@ -64,9 +64,9 @@ def run_recovery(lost: Cluster, lost_id: str, new: Cluster, request: RecoveryReq
             errors.append(str(error))
 
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(recover, "select_cluster", Mock(return_value=SavedCluster(id=lost_id, started_at=0.0)))
         for name, fake in ({name: AsyncMock(return_value=x) for name, x in results.items()} | fakes).items():
             patch.setattr(recover, name, fake)
-        patch.setattr(recover, "select_cluster", Mock(return_value=SavedCluster(id=lost_id, started_at=0.0)))
         patch.setattr(recover, "USAGE_WAIT_S", 0)
         patch.setattr(settings, "call_method", AsyncMock(return_value=Mock(values={})))
         # Virtual time would pass while a thread runs.
@@ -91,6 +91,17 @@ def test_failed_database_is_reported_and_recovered_after_second_loss(bucket: Buc
     for lost, lost_id, new in ((second, "second", third), (first, "first", second)):
         assert not run_recovery(lost, lost_id, new)
         assert (new.describe(), list_unrestored(new)) == ({"prod": "prod x1"}, [])
+
+
+def test_recovery_finishes_after_database_without_copy_is_replaced(bucket: Bucket) -> None:
+    lost, new = Cluster(nodes=0), Cluster()
+    lost.add_node("old", description=new.state.nodes["n1"].description)
+    lost.run(create("prod"))
+    assert "database prod has no copy" in run_recovery(lost, "lost", new)
+    new.run(create("fresh"), lambda context: promote.promote_database(context, "fresh", "prod", force=True))
+    assert not run_recovery(lost, "lost", new)
+    bucket.upload(new)
+    assert not run_recovery(new, "new", Cluster())
 
 
 def test_job_settings_survive_second_loss_before_their_job_exists() -> None:

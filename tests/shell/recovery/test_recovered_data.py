@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import restore_volume
+from swarmbus.features.recovery.core.catalog import SavedCluster, StateVersion, select_cluster
 from swarmbus.features.recovery.core.progress import RecoveryRequest
 from swarmbus.features.recovery.core.settings import find_settings
 from swarmbus.features.recovery.records import DATA_KEY_SECRET, Mode, Predecessor
@@ -148,3 +149,20 @@ def test_recovery_leaves_cluster_in_use_unchanged(bucket: Bucket, content: str) 
     assert f"needs a new cluster, and this one has {content}" in new.recover()
     has_backups = content == "backups of its own"
     assert (bool(find_settings(new.state)), DATA_KEY_SECRET in new.state.secrets) == (has_backups, has_backups)
+
+
+@pytest.mark.parametrize(("trial_at", "needs_choice"), [(25, True), (35, False)])
+def test_recovery_needs_choice_when_original_uploaded_data_after_trial(
+    bucket: Bucket, trial_at: int, needs_choice: bool
+) -> None:
+    new, states = NewCluster(bucket), (StateVersion(snapshot_id="", at=START),)
+    original = SavedCluster(id="lost", started_at=START, states=states)
+    trial = SavedCluster(id="trial", started_at=START + trial_at, predecessors=("lost",), states=states)
+    upload(bucket)
+    saved = build_settings(
+        new.lost, Mode.ENABLED, predecessors=(Predecessor(cluster_id="lost", until=START + trial_at),)
+    )
+    new.lost.run(lambda context: settings.write_settings(context, saved))
+    fakes = {"list_clusters": AsyncMock(return_value=[original, trial]), "select_cluster": select_cluster}
+    error = run_recovery(new.lost, "", new, get_destination=settings.get_destination, **fakes)
+    assert ("--cluster" in error, new.restored) == (needs_choice, [] if needs_choice else [30])

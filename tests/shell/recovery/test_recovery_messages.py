@@ -9,15 +9,13 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.recovery.cli import enable, recover_run
+from swarmbus.features.recovery.cli import enable, recover_report, recover_run
 from swarmbus.features.recovery.core.progress import Remark, Verification, describe_host_path
 from swarmbus.features.recovery.messages import BackedUpItem, BackupGap, BackupReport
 from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows import recover, recover_checks
 from swarmbus.features.recovery.workflows.state_store import CredentialsRejected
-from swarmbus.features.volume_backups.cli import volume
 from swarmbus.features.volume_backups.programs.restic_process import ResticProcess
-from swarmbus.features.volume_backups.workflows import backup, recovery_parts
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.objects import Service, TaskStatus
@@ -30,7 +28,6 @@ from swarmbus.operations.context import CallbackReporter, Context
 from tests.shell.recovery.test_recover_command import PROGRESS, REQUEST
 from tests.support.running import run_async
 from tests.support.simulated.convergence import a_node
-from tests.unit.recovery.test_enabled_backups import Cluster
 from tests.unit.releases.test_https_hint import web_endpoint
 
 ERROR = "this node lacks the data that the service had in /srv on node n1"
@@ -70,7 +67,7 @@ def test_missing_host_directory_is_reported_immediately_and_once(client: AsyncMo
     [remark] = replace(PROGRESS, remarks=(note,), verification=verify(client)[0]).list_remarks()
     assert remark.is_failure
     assert "mkdir -p /srv" in remark.remedy
-    assert not recover_run.list_gap_remarks([BackupGap(kind="host-directory", name="/srv", problem="gap")], [remark])
+    assert not recover_report.list_gap_remarks([BackupGap(kind="host-directory", name="/srv", problem="gap")], [remark])
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
@@ -134,16 +131,6 @@ def test_sftp_error_has_only_cause(line: str, summary: str) -> None:
     assert process.summarize_errors() == summary
 
 
-@pytest.mark.parametrize("sources", [1, 2])
-def test_backup_list_mentions_backups_before_recovery(monkeypatch: pytest.MonkeyPatch, sources: int) -> None:
-    monkeypatch.setattr(backup, "get_backup_job", AsyncMock(return_value=Cluster().jobs[0]))
-    monkeypatch.setattr(backup, "find_backup_problem", AsyncMock(return_value=None))
-    monkeypatch.setattr(recovery_parts, "fetch_cluster_sources", AsyncMock(return_value=[Mock()] * sources))
-    monkeypatch.setattr(volume, "show_list", Mock())
-    run_async(volume._list_backups.run(context := Mock(), Mock(volume="data")))
-    assert ("restore data --from cluster --at" in str(context.output.mock_calls)) == (sources > 1)
-
-
 @pytest.mark.parametrize("is_active", [True, False])
 def test_rerun_announces_only_verification_unless_recovery_is_running(
     monkeypatch: pytest.MonkeyPatch, is_active: bool
@@ -152,7 +139,7 @@ def test_rerun_announces_only_verification_unless_recovery_is_running(
     monkeypatch.setattr(recover_run, "fetch_settings", AsyncMock(return_value=Mock(key_id="key")))
     monkeypatch.setattr(recover_run, "fetch_progress", AsyncMock(return_value=replace(PROGRESS, is_restored=True)))
     flags = Mock(location=None, at="3h", cluster="", rehearse=False, backup_secret_env=(), backup_secret_file=())
-    context = Mock(client=AsyncMock())
+    context, flags.snapshot = Mock(client=AsyncMock()), ()
     context.client.operations.list.return_value = [Mock(kind=recover.RECOVERY.name, state=Mock(is_active=is_active))]
     run_async(recover_run.RecoverCommand(flags, 1e9)._store_kit(context))
     assert ("only the services are verified" in str(context.output.mock_calls)) != is_active

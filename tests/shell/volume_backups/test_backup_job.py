@@ -18,9 +18,10 @@ import msgspec
 import pytest
 
 from swarmbus.features.volume_backups.core.branches import Lineage
-from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION
+from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, SnapshotSelector
 from swarmbus.features.volume_backups.programs import change_detection, restic, uploading
 from swarmbus.features.volume_backups.programs.restic_rest_server import RepositoryServer
+from swarmbus.features.volume_backups.programs.restoring import restore_snapshot
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, FILL, KEY, RETENTION_TAG
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unavailable
@@ -321,3 +322,20 @@ def test_backup_of_stopped_service_fails_when_destination_stops_responding(job: 
     finally:
         is_over.set()
     assert not job.stored_ids()
+
+
+@pytest.mark.parametrize("damaged", ["data", "snapshots"])
+def test_restore_names_newest_intact_snapshot_instead_of_using_it(job: Job, damaged: str) -> None:
+    intact, target = job.save(), job.base_dir / "restored"
+    before = set((job.stored / damaged).rglob("*"))
+    for content in ("second", "third"):
+        (job.volume / "table").write_text(content)
+        job.save()
+    for path in (each for each in (job.stored / damaged).rglob("*") if each.is_file() and each not in before):
+        path.chmod(0o600)
+        path.write_bytes(bytes(path.stat().st_size))
+    with pytest.raises(FailedPrecondition, match=f"newest intact backup is snapshot {intact.id}"):
+        restore_snapshot(job.repository("new"), target, SnapshotSelector(), verify=False)
+    assert not target.exists()
+    restore_snapshot(job.repository("new"), target, SnapshotSelector(id=intact.id, until=0.0), verify=False)
+    assert (target / "table").read_text() == "rows"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.applications.core.derived_values import Derivation, find_derivations
+from swarmbus.features.applications.core.derived_values import find_derivations
 from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.networking.ingress import get_effective_ports, list_hostnames
@@ -13,6 +13,7 @@ from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.workloads.app_domains import with_domains, without_domains
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
+from swarmbus.kit.model.workloads.derivations import Derivation
 from tests.support.components.user_requests import build_spec
 
 ADDRESS = Derivation(url="http://10.0.0.5:31000")

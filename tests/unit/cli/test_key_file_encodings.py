@@ -41,7 +41,7 @@ def test_key_and_context_files_with_byte_order_mark_are_read(tmp_path: Path, enc
     assert signer.ca_cert == _read_pem_file(str(file)) == b"key\r\n"
     assert signer.options["auth_key"] == _read_token_file(file) == "key"
     file.write_bytes(encode_with_mark('{"addresses": {"a": "b"}, "current": "a"}', encoding))
-    assert _load_contexts(str(file)) == ({"a": "b"}, "a")
+    assert _load_contexts(str(file))[:2] == ({"a": "b"}, "a")
 
 
 @with_encodings

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from msgspec.structs import replace
 
@@ -12,10 +14,12 @@ from swarmbus.dispatcher.core.health.listing import list_issues
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
+from swarmbus.dispatcher.core.sessions.allowed_hosts import list_allowed_hosts
+from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.recovery.core.plan import plan_recovery
-from swarmbus.features.recovery.core.plan_holds import find_workers
 from swarmbus.features.recovery.core.plan_placement import assign_nodes
+from swarmbus.features.recovery.core.state_capture import capture_state
 from swarmbus.features.volume_backups.core.data_items import DataItem
 from swarmbus.features.volume_backups.records import SAVE
 from swarmbus.kit.errors import FailedPrecondition
@@ -25,9 +29,13 @@ from swarmbus.kit.model.objects import AcmeAccount, Config, Extension, LocalVolu
 from swarmbus.kit.model.paused_activities import Activity, with_resumed
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
 from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, encode_user_resource, is_user_resource
+from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import DependencyCondition, MountType, PublishMode, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, build_local_volume_id
 from swarmbus.kit.model.storage.volumes import VolumeSpec
+from swarmbus.kit.model.workloads.app_variables import format_record_name, get_app_variables, with_app_variables
+from swarmbus.kit.model.workloads.derivations import Derivation, read_derivations
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, StackEnd, expiry_label_value, expiry_record_name
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.images.push import build_image_store_spec
@@ -263,15 +271,6 @@ def test_recovered_service_waits_for_copied_volume_that_state_lacks():
     assert (len(new.running("db")), list(new.state.nodes), new.report) == (1, ["manager"], "")
 
 
-def test_recovery_reports_that_autolock_is_disabled():
-    *saved, cluster = save(a_cluster())
-    saved.append(replace(cluster, spec=replace(cluster.spec, auto_lock_managers=True)))
-    new = Recovered().recover(saved)
-    assert "swarmctl cluster update --autolock" in new.report
-    new.write(build_update_op(replace(new.state.cluster, spec=saved[-1].spec)))
-    assert "autolock" not in new.recover(saved).report
-
-
 def test_recovered_service_does_not_create_lost_host_directory():
     mount = specs.Mount(source="/srv/uploads", target="/uploads", create_mountpoint=True)
     new = Recovered().recover(save(a_cluster(a_service_spec(replicas=2, task=a_task({"mounts": (mount,)})))))
@@ -339,7 +338,7 @@ def test_recovery_restores_backup_job_unless_its_store_is_lost(to, is_restored):
     assert bool(Recovered().recover(save(a_cluster(a_backup_job(*to)))).state.services) is is_restored
 
 
-def test_rehearsal_starts_only_sites_and_has_no_issues():
+def test_rehearsal_starts_sites_and_workers_and_has_no_issues():
     backup, shared = a_backup_job("s3://s3.example.org/b"), a_volume("nfs", volume_driver_options={"type": "nfs"})
     cpu = ScaleTarget(metric="cpu", value=1.0)
     old = a_cluster(
@@ -351,9 +350,14 @@ def test_rehearsal_starts_only_sites_and_has_no_issues():
         backup,
     )
     new = Recovered().recover(save(old), is_rehearsal=True)
-    assert {task.service_id for task in new.state.tasks.values()} == new.result.started == {"id-web"}
+    assert (
+        {task.service_id for task in new.state.tasks.values()}
+        == new.result.started
+        == {"id-web", "id-worker", "id-agent"}
+    )
     assert (len(new.running()), new.list_issues()) == (1, [])
-    assert "swarmctl service scale worker=1..4" in new.report
+    assert list_allowed_hosts(new.state, build_spec_version(new.service("worker"))) is not None
+    assert list_allowed_hosts(new.state, build_spec_version(Service(id="backup", spec=backup))) is None
     with pytest.raises(FailedPrecondition, match="is a rehearsal"):
         new.create_service(backup)
     new.resume(Activity.SCHEDULES)
@@ -399,24 +403,41 @@ def test_rehearsal_has_acme_account_but_orders_nothing_until_resumed():
     assert plan_orders(new.state, new.now).due
 
 
-@pytest.mark.parametrize(
-    ("setting", "is_needed"),
-    [
-        ("URL=http://api/v1", True),
-        ("URL=amqp://user:pw@api", True),
-        ("API_HOST=api", True),
-        ("PEERS=x:80,tasks.api:8000", True),
-        ("SERVER=http://api", True),
-        ("QUEUE=api", False),
-        ("URL=https://api.example.org/api", False),
-        ("URL=postgres://api:1234@db/api", False),
-    ],
-)
-def test_rehearsal_starts_service_whose_host_name_site_uses(setting, is_needed):
-    networks = (specs.NetworkAttachmentConfig(target="net"),)
-    web = Service(id="web", spec=a_service_spec(task=a_task({"env": (setting,)}, networks=networks), endpoint=a_port()))
-    api = Service(id="api", spec=a_service_spec("api", task=a_task(networks=networks)))
-    assert find_workers([web, api], {}) == (set() if is_needed else {"api"})
+def test_recovery_keeps_autolock_with_newest_key():
+    *saved, cluster = save(a_cluster())
+    old, new = (
+        replace(cluster, spec=replace(cluster.spec, auto_lock_managers=True), unlock_key=x) for x in (b"1", b"2")
+    )
+    recovered = Recovered().recover([*saved, old], newest=[new]).state.cluster
+    assert (recovered.spec.auto_lock_managers, recovered.unlock_key) == (True, b"2")
+
+
+@pytest.mark.parametrize("is_release", [True, False])
+def test_state_records_outage_unless_release_is_in_progress(is_release):
+    old = MemorySwarm(1)
+    old.create_service()
+    old.settle()
+    if is_release:
+        old.set_image("web", "v2", specs.UpdateConfig(monitor_s=60.0))
+    old.lose_node("n1")
+    old.settle()
+    details = capture_state(old.state, NeededImageIndex(old.state), old.now).details
+    assert bool(details.unavailable) != is_release
+
+
+def test_derived_variables_follow_new_address():
+    derivation = Derivation(url="http://192.0.2.1:8000")
+    variables = {"ALLOWED_HOSTS": "192.0.2.1", "OWN": "192.0.2.1"}
+    labels, entries = {STACK_LABEL: "shop"}, {**variables, **derivation.to_entry("ALLOWED_HOSTS")}
+    annotations = specs.Annotations(name=format_record_name("shop", 1), labels=labels)
+    record = Config(
+        id="env", spec=specs.ConfigSpec(annotations=annotations, data=json.dumps({"values": entries}).encode())
+    )
+    old = a_cluster(with_app_variables(replace_labels(a_service_spec(), labels), variables))
+    new = Recovered().recover([record, *save(old)], host="192.0.2.2")
+    assert get_app_variables(new.state.services["id-web"].spec) == {"ALLOWED_HOSTS": "192.0.2.2", "OWN": "192.0.2.1"}
+    stored = json.loads(new.state.configs["env"].spec.data)["values"]
+    assert read_derivations(stored)["ALLOWED_HOSTS"].url == "http://192.0.2.2:8000"
 
 
 def assign(saved, sizes, free, **description):

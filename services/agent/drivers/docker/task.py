@@ -17,7 +17,7 @@ import msgspec
 from msgspec import structs
 
 from swarmbus.agent.core.driver_results import build_node_exit
-from swarmbus.agent.core.firewall_rules import TaskEndpoint
+from swarmbus.agent.core.firewall_rules import TaskEndpoint, TaskSource
 from swarmbus.agent.core.ports import PortNeed
 from swarmbus.agent.core.task_bundle import Payload, PayloadKind
 from swarmbus.agent.drivers import api
@@ -217,6 +217,17 @@ class DockerController:
             if not hosted:  # The engine forwards a host-mode port's clients to the container's own address.
                 found += [endpoint(port=need.target_port, address=address) for address in addresses]
         return tuple(found)
+
+    async def describe_source(self) -> TaskSource:
+        if (container := await self._find_container()) is None:
+            raise api.Temporary("the container does not exist yet")
+        if not container.network.networks:
+            raise api.Rejected("the container has no network of its own")
+        for name in container.network.networks:
+            if (driver := (await self._engine.inspect_network(name)).get("Driver")) not in {"bridge", "null"}:
+                raise api.Rejected(f"the container has a network with the {driver} driver")
+        allocated = (address.partition("/")[0] for each in self._bundle.task.networks for address in each.addresses)
+        return TaskSource(addresses=(*await self._list_bridge_addresses(container), *allocated))
 
     async def _list_bridge_addresses(self, container: InspectedContainer) -> list[str]:
         """Return the addresses that a container has or may get, except those that the overlay process protects."""

@@ -115,6 +115,10 @@ class OciDriver(ProcessDriver):
 class OciController(ProcessController):
     runtime: OciRuntime
 
+    def _list_cgroups(self, parent: Path) -> list[Path]:
+        root = next(each for each in parent.parents if each.is_mount())
+        return [*super()._list_cgroups(parent), root / self.runtime.get_cgroup_path(self._id).lstrip("/")]
+
     async def start(self) -> api.Handle:
         """Start the runtime through taskd, and return once the container is running."""
         fifo = self._directory / STARTED

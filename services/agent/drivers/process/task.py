@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from swarmbus.agent.core.app_files import APP_ROOT
 from swarmbus.agent.core.driver_results import exit_from_code
-from swarmbus.agent.core.firewall_rules import TaskEndpoint
+from swarmbus.agent.core.firewall_rules import TaskEndpoint, TaskSource
 from swarmbus.agent.core.ports import PortNeed, find_port_placeholders, has_port_placeholders
 from swarmbus.agent.drivers import api, task_files
 from swarmbus.agent.drivers.isolation.confinement import (
@@ -71,6 +71,7 @@ from swarmbus.agent.taskd.records import TaskInfo, TaskSpec, User
 from swarmbus.kit.errors import Internal, InvalidArgument, NotFound, ResourceExhausted, Unavailable
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.networking.ip_addresses import derive_uplink_addresses
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType, PublishMode
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
@@ -343,6 +344,23 @@ class ProcessController:
             for port in prepared.ports
             if port.published and not port.address and port.need.publish_mode is PublishMode.INGRESS
         )
+
+    async def describe_source(self) -> TaskSource:
+        bundle = self._require_bundle()
+        if bundle.overlay is not None and bundle.overlay.namespace:
+            return TaskSource(addresses=derive_uplink_addresses(bundle.node.id)[1:])
+        with as_driver_errors():
+            parent = (await self._client.connect()).cgroup
+        if not parent:
+            raise api.Rejected("the host has no cgroup v2 hierarchy")
+        cgroups = self._list_cgroups(Path(parent))
+        for cgroup in cgroups:  # The rules need the cgroup before the task joins it.
+            cgroup.mkdir(parents=True, exist_ok=True)
+        return TaskSource(cgroups=tuple(map(str, cgroups)))
+
+    def _list_cgroups(self, parent: Path) -> list[Path]:
+        """Return the cgroups in the v2 hierarchy that the task's processes can be in. ``parent`` is that of taskd."""
+        return [parent / self._id]
 
     async def open_exec(self, command: api.Command) -> api.ExecSession:
         """Run a command in the task's cgroups, with the task's environment, directory, and user."""

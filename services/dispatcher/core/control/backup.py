@@ -423,12 +423,17 @@ def _strip_cluster_credentials(cluster: Cluster) -> Cluster:
 
 
 def _restore_cluster_settings(cluster: Cluster, backed_up: Cluster) -> Iterator[Cluster]:
-    """Restore the cluster settings and quotas, but keep this cluster's CA, autolock, and Raft settings."""
+    """Restore the cluster settings and quotas, but keep this cluster's CA and Raft settings.
+
+    Autolock changes only if this cluster lacks it, and the backup has the unlock key, as the state of a recovery does.
+    """
     own = cluster.spec
     spec = replace(backed_up.spec, ca=own.ca, auto_lock_managers=own.auto_lock_managers, raft=own.raft)
     by_stack = {each.stack: each for each in (*backed_up.quotas, *cluster.quotas)}
     quotas = tuple(by_stack[stack] for stack in sorted(by_stack))
     restored = replace(cluster, spec=spec, quotas=quotas, acme_account=cluster.acme_account or backed_up.acme_account)
+    if backed_up.unlock_key and backed_up.spec.auto_lock_managers and not own.auto_lock_managers:
+        restored = replace(restored, spec=replace(spec, auto_lock_managers=True), unlock_key=backed_up.unlock_key)
     if restored != cluster:
         yield restored
 

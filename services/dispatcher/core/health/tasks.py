@@ -37,6 +37,7 @@ from swarmbus.kit.model.liveness import (
     is_task_running,
 )
 from swarmbus.kit.model.objects import Node, Service, Task
+from swarmbus.kit.model.paused_activities import Activity, format_resume_command
 from swarmbus.kit.model.specs import Dependency, is_job
 from swarmbus.kit.model.states import DependencyCondition, RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import STEADY_S
@@ -212,6 +213,12 @@ def _diagnose_assigned_task(view: PlannerView, service: Service, task: Task, now
         wanted = f"exclusive access to volume {wait.subject}: {wait.detail}"
         found = _build_task_finding(view, task, wanted, since=since, remedy=suggest(wait.remedy))
         return replace(found, volume=wait.subject, is_idle=True)
+    if wait.code is ReasonCode.CONNECTIONS_OPEN:
+        wanted = f"a node that can block its connections in this rehearsal ({wait.detail})"
+        remedy = suggest("to let all tasks reach real systems, run ", format_resume_command(Activity.CONNECTIONS))
+        return replace(
+            _build_task_finding(view, task, wanted, since=since, remedy=remedy), is_idle=True, needs_user=True
+        )
     error = f" ({task.status.error})" if task.status.error else ""
     return _build_task_finding(
         view, task, _AGENT_STEPS[state] + error, since=since, failed=last_failed_predecessor(view, task)

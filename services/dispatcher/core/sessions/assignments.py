@@ -29,6 +29,7 @@ from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_di
 from swarmbus.dispatcher.core.permissions.image_logins import find_task_logins
 from swarmbus.dispatcher.core.permissions.operator_volumes import has_operator_registry, list_isolated_volumes
 from swarmbus.dispatcher.core.planning.transactions import estimate_write_bytes
+from swarmbus.dispatcher.core.sessions.allowed_hosts import list_allowed_hosts
 from swarmbus.dispatcher.core.sessions.port_access import find_port_access
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.session import AssignedTask, AssignedVolume, Assignments
@@ -366,6 +367,7 @@ def _build_assigned_task(view: StoreView, task: Task, spec: SpecVersion | None) 
         used_directories={each.mount.source: each.use.since for each in directories},
         unpinned_directories=() if service is None else list_unpinned_sources(service),
         port_access=find_port_access(view, task),
+        allowed_hosts=None if spec is None else list_allowed_hosts(view, spec),
     )
 
 

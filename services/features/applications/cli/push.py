@@ -39,7 +39,6 @@ PUSH_OPTIONS: Final = (
     "setup", "path", "build", "build-memory", "build-secret", "no-cache", "update-runtimes", "check-path", "timeout",
     "stable", "failure-action", "drop-settings", "prune", "replace", "allow-unset-variables",
 )  # fmt: skip  # several items per line
-_SUGGESTED_COMMAND: Final = re.compile(r"(?:^|`|[ &:|] )swarmctl (?!-|static\b)")
 
 
 class PushOutput(CommandOutput):
@@ -47,13 +46,13 @@ class PushOutput(CommandOutput):
 
     def __init__(self, socket: str | None) -> None:
         super().__init__(sys.stderr)
-        self._selection = f"-s {shlex.quote(socket)} " if socket else ""
+        self.selection = f"-s {shlex.quote(socket)}" if socket else ""
         self.named_flag = ""
         """The last flag in the output that a push takes as an option."""
 
     def print_to_stderr(self, text: str) -> None:
         self.named_flag = next((x for x in re.findall(r"--([a-z-]+)", text) if x in PUSH_OPTIONS), self.named_flag)
-        super().print_to_stderr(_SUGGESTED_COMMAND.sub(lambda x: x[0] + self._selection, hide_checkout(text)))
+        super().print_to_stderr(hide_checkout(text))
 
 
 class Push:

@@ -6,13 +6,14 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.features.applications.core.derived_values import Derivation, find_derivations
+from swarmbus.features.applications.core.derived_values import find_derivations
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.model import AppState, SetupItem
 from swarmbus.kit.model.networking.ingress import list_hostnames
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, find_site
+from swarmbus.kit.model.workloads.derivations import Derivation
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import find_public_hosts
 from swarmbus.operations.variables_record import AppVariables

@@ -70,6 +70,8 @@ def explain_omission(server: Service, database: Database, others: Sequence[Datab
     is_incomplete = pending is not None and pending.operation is not Operation.PROMOTE and not has_copy
     if pending is not None and (pending.operation is Operation.UPGRADE or is_incomplete):
         return f"it was an unfinished {pending.operation} of {pending.other}"
+    if database.is_stopped and database.former_name and not has_copy:
+        return "a promotion has replaced it, and it has no copy"
     return "a fork that expires has no backups" if database.expires_at is not None and not has_copy else ""
 
 

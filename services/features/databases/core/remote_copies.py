@@ -80,6 +80,8 @@ class RemoteCopy(Value, frozen=True, kw_only=True):
     """Whether a user has chosen another branch over this one."""
     unchanged_until: float = 0.0
     """The time up to which the job has found no later commit of a user, if the cluster still has that record."""
+    may_be_outdated: bool = False
+    """Whether the repository has an unreadable snapshot, which can be newer."""
 
     def limit_time(self, at: float | None) -> float | None:
         """Return the time to restore for ``at``. An idle time after the snapshot has the data of its end."""

@@ -43,7 +43,9 @@ from swarmbus.features.databases.workflows.runtimes import ensure_runtime_image
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core import snapshot_selection
 from swarmbus.features.volume_backups.core.branches import Snapshot, group_branches
+from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot as DamagedSnapshot
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
+from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.spec import destinations
 from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_restic_variable_name
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, Backup, BackupStore, is_cluster_job
@@ -88,7 +90,6 @@ RETENTION: Final = "7d"
 """Every snapshot of the last day, and one for each of seven days."""
 BACKUP_WAIT_S: Final = 60.0
 """The longest that a command waits for a backup of Valkey that is in progress."""
-_MISSING_REPOSITORY: Final = "repository does not exist"
 _MISSING_FILE: Final = "not found in snapshot"
 _DESTINATION_HINT: Final = "use s3://BUCKET/PATH, s3://HOST/BUCKET, or sftp://USER@HOST/DIRECTORY"
 _VALKEY_HOOKS: Final = BackupOptions(
@@ -374,7 +375,7 @@ async def find_copies(
 
     async def add_copies(repository: Repository, until: float | None = None) -> bool:
         """Return whether the repository has a snapshot of the current instance."""
-        copies = [x for x in await _list_if_created(context, repository, name) if until is None or x.at <= until]
+        copies = [x for x in await _list_if_available(context, repository, name) if until is None or x.at <= until]
         # An operator can write the former name, so it must not give access to another instance's snapshots.
         is_own = repository.belongs_to(database.name)
         found.update({each: repository for each in copies if is_own or is_same_instance(each.tags.volume, volume)})
@@ -406,16 +407,11 @@ async def find_copies(
     return {_with_idle_time(copy, cluster_job): repository for copy, repository in found.items()}
 
 
-async def _list_if_created(context: Context, repository: Repository, name: str) -> list[RemoteCopy]:
-    """Like ``list_remote_copies``, but return no snapshots if no job has created the repository."""
+async def _list_if_available(context: Context, repository: Repository, name: str) -> list[RemoteCopy]:
+    """Like ``list_remote_copies``, but don't wait for a destination whose node is unavailable."""
     if outage := _describe_destination_outage(repository.to, await context.list_nodes()):
         raise FailedPrecondition(f"cannot read {repository.to}: {outage}")
-    try:
-        return await list_remote_copies(context, repository, name)
-    except FailedPrecondition as error:
-        if _MISSING_REPOSITORY not in str(error):
-            raise
-        return []
+    return await list_remote_copies(context, repository, name)
 
 
 def _with_idle_time(copy: RemoteCopy, cluster_job: Service | None) -> RemoteCopy:
@@ -448,6 +444,31 @@ async def _list_repositories(context: Context, database: Database, nodes: Sequen
     return list(found.values())
 
 
+async def find_named_copies(
+    context: Context, source: str, remote: RemoteBackup, name: str
+) -> dict[RemoteCopy, Repository]:
+    """Return the snapshots of the database ``source`` at a location that the user named. Raises FailedPrecondition.
+
+    The cluster's backups include those of its predecessors, up to the times that were recovered.
+    """
+    own = next(reversed(list_jobs(await context.client.services.list(), source)), None)
+    clusters, found = await fetch_cluster_sources(context), dict[RemoteCopy, Repository]()
+    for position, cluster in enumerate(clusters):
+        if names_cluster_destination(remote.to, cluster.destination.to, own, has_secrets=bool(remote.secrets)):
+            # The directory of one predecessor also has the data that it wrote after the recovered time.
+            for each in [replace(cluster, until=None)] if position else clusters:
+                repository = open_cluster_repository(each, source)
+                copies = await list_remote_copies(context, repository, name)
+                found |= {copy: repository for copy in copies if each.until is None or copy.at <= each.until}
+            break
+    else:
+        repository = await open_repository(context, source, remote)
+        found = dict.fromkeys(await list_remote_copies(context, repository, name), repository)
+    if not found:
+        raise FailedPrecondition(f"{remote.to} has no backup of {source}")
+    return found
+
+
 async def open_repository(
     context: Context, name: str, remote: RemoteBackup, engine: Engine = Engine.POSTGRES
 ) -> Repository:
@@ -455,10 +476,6 @@ async def open_repository(
 
     ``engine`` selects only the runtime that supplies restic.
     """
-    own = next(reversed(list_jobs(await context.client.services.list(), name)), None)
-    for source in await fetch_cluster_sources(context):
-        if names_cluster_destination(remote.to, source.destination.to, own, has_secrets=bool(remote.secrets)):
-            return open_cluster_repository(source, name)
     await check_remote_backup(context, remote, "--from")
     destination = destinations.parse_destination(remote.to, "--from")
     given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=False)
@@ -470,9 +487,14 @@ async def open_repository(
 async def list_remote_copies(context: Context, repository: Repository, name: str) -> list[RemoteCopy]:
     """Return the snapshots in a repository, oldest first. ``name`` is that of the database that they are read for."""
     spec, source = _build_reader(repository, name), repository.source
-    command = (*records.LIST_SNAPSHOTS, source.repository, *source.where)
+    command = (*records.INSPECT_REPOSITORY, source.repository, *source.where)
     output = await run_temporary_task(context, spec, command, f"read {repository.to}")
-    return parse_snapshots(decode_output(output, list[Snapshot], spec.annotations.name))
+    listing = decode_output(output, Listing, spec.annotations.name)
+    if listing.failure not in {None, ListingFailure.NO_REPOSITORY}:
+        raise FailedPrecondition(f"cannot read {repository.to}: {listing.message}")
+    if listing.is_partial and not listing.snapshots:
+        raise FailedPrecondition(f"cannot read {repository.to}: its snapshots are unreadable")
+    return [replace(each, may_be_outdated=listing.is_partial) for each in parse_snapshots(listing.snapshots)]
 
 
 def parse_snapshots(snapshots: Sequence[Snapshot]) -> list[RemoteCopy]:
@@ -538,6 +560,9 @@ async def download_copy(context: Context, download: Download, volume: str, const
     job = await restore.start_restore(context, key, request, (), constraints, env, repository.image)
     try:
         restored = await restore.watch_restore(context, key, request, job, "")
+    except DamagedSnapshot:
+        await system_services.cancel_moves_and_restores(context, key)
+        raise
     except FailedPrecondition as error:
         tasks = await services.tasks(job.id)
         lines = [line for each in tasks for line in await context.client.last_log_lines(each.id)]
@@ -560,7 +585,7 @@ async def download_archive(context: Context, database: Database, volume: str, no
         to, image = get_job_settings(each.spec).to, each.spec.task.container.image
         repository = Repository(to, jobs.get_job_repository(each), image)
         try:
-            listed = await _list_if_created(context, repository, database.name)
+            listed = await _list_if_available(context, repository, database.name)
         except FailedPrecondition as error:
             errors.append(error)
             continue

@@ -35,6 +35,7 @@ from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.remote_backup import Download, Repository
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, fetch_architectures
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, SwarmError
+from swarmbus.kit.model.status.backup_messages import format_fallback
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -70,6 +71,8 @@ class RestoreSource(Value, frozen=True, kw_only=True):
     download: Download | None = None
     hints: tuple[str, ...] = ()
     """The commands to try if the new server can't restore the download."""
+    request: SourceRequest | None = None
+    """The request with the download's volume as its instance, for the command to suggest if the download is damaged."""
 
     @property
     def copied_at(self) -> float | None:
@@ -91,6 +94,8 @@ class _Search:
         self.outages: list[str] = []
         self.unchecked = ""
         """The archive whose check for a disk rollback has failed."""
+        self.damage = ""
+        """Describes the first selected copy that couldn't be read."""
 
     def select(self) -> Backup:
         request = self.request
@@ -108,12 +113,10 @@ async def resolve_source(context: Context, request: SourceRequest) -> RestoreSou
     """
     search, source = _Search(context, request), None
     if request.remote is not None:
-        repository = await remote_backup.open_repository(context, request.source, request.remote)
-        copies = await remote_backup.list_remote_copies(context, repository, request.name)
-        if not copies:
-            raise FailedPrecondition(f"{repository.to} has no backup of {request.source}")
-        search.repositories = dict.fromkeys(copies, repository)
-        search.backups = [selection.describe_copy(each) for each in copies]
+        search.repositories = await remote_backup.find_named_copies(
+            context, request.source, request.remote, request.name
+        )
+        search.backups = [selection.describe_copy(copy, each.to) for copy, each in search.repositories.items()]
     else:
         source = await lifecycle.get_database(context, request.source)
         if source.is_preview:
@@ -176,7 +179,12 @@ async def fetch_source(
     if source.origin is None and await lifecycle.find_volume_node(context, volume):
         return None  # A volume is pinned only once its download is complete.
     await remote_backup.remove_download(context, volume)
-    await remote_backup.download_copy(context, download, volume, constraints)
+    try:
+        await remote_backup.download_copy(context, download, volume, constraints)
+    except remote_backup.DamagedSnapshot as error:
+        if source.request is not None:
+            error.add_note(_suggest_fallback(source.request, f"{source.request.instance}@{error.fallback_id}"))
+        raise
     return source.origin and replace(source.origin, archive_volume=volume)
 
 
@@ -308,10 +316,27 @@ async def _select_source(search: _Search) -> RestoreSource:
         if backup.is_dump or copy in manifests:
             manifest, is_named = manifests.get(copy), search.request.instance == _name_copy(copy)
             patterns = () if manifest is None or is_named else list_restore_patterns(manifest, at)
+            # An archive that covers a time has exactly the data of that time, whatever a later snapshot has.
+            if copy.may_be_outdated and not is_named and (backup.is_dump or at is None):
+                raise _offer_fallback(search, "a snapshot is unreadable, and may be the requested one", copy)
+            if search.damage and at is None:
+                raise _offer_fallback(search, search.damage, copy)
             found = _describe_remote(copy, search.repositories[copy], at, patterns)
-            return replace(found, hints=_suggest_retries(search, backup, is_partial=bool(patterns)))
+            hints = _suggest_retries(search, backup, is_partial=bool(patterns))
+            return replace(found, hints=hints, request=replace(search.request, instance=copy.tags.volume))
         await _read_manifests(search, search.repositories[copy], manifests)
     return _describe_local(search.owners[backup.volume], ArchiveOrigin(archive_volume=backup.volume, at=at))
+
+
+def _offer_fallback(search: _Search, damage: str, copy: RemoteCopy) -> FailedPrecondition:
+    text = format_fallback(
+        f"cannot restore {search.request.source}: {damage}", copy.snapshot_id, format_timestamp(copy.at)
+    )
+    return FailedPrecondition(text, hint=_suggest_fallback(search.request, _name_copy(copy)))
+
+
+def _suggest_fallback(request: SourceRequest, instance: str) -> str:
+    return f"to restore that backup, run `{_format_command(request, Choice(instance, None, ''))}`"
 
 
 def _name_copy(copy: RemoteCopy) -> str:
@@ -341,11 +366,18 @@ async def _read_manifests(search: _Search, repository: Repository, manifests: di
     at = search.request.at
     async with remote_backup.open_manifests(search.context, repository, search.request.name) as read:
         while (copy := search.select().copy) and copy not in manifests and search.repositories[copy] == repository:
+            manifest = Manifest(format=FORMAT, major_version=copy.tags.major_version)
             try:
-                manifests[copy] = manifest = decode_manifest(await read(copy))
-            except DataLoss:
-                manifest = Manifest(format=FORMAT, major_version=copy.tags.major_version)
-            if at is None and not manifest.backups:
+                content = await read(copy)
+            except FailedPrecondition as error:
+                # A listing fails too if the cause is an outage.
+                await remote_backup.list_remote_copies(search.context, repository, search.request.name)
+                search.damage = search.damage or f"the copy of {format_timestamp(copy.at)} is damaged"
+                search.outages = [*dict.fromkeys((*search.outages, str(error)))]
+            else:
+                with suppress(DataLoss):
+                    manifests[copy] = manifest = decode_manifest(content)
+            if at is None and not manifest.backups and not search.damage:
                 search.warn(f"skipping the copy of {format_timestamp(copy.at)}, which has no usable base backup")
             for backups in (search.backups, search.unrelated):
                 backups[:] = [selection.limit_to_manifest(each, copy, manifest) for each in backups]

@@ -17,7 +17,16 @@ from swarmbus.cli.framework.parser import (
     repeatable_flag,
 )
 
-_OPTIONS: Final = ("at", "rehearse", "cluster", "location", "backup_secret_file", "backup_secret_env", "json")
+_OPTIONS: Final = (
+    "at",
+    "rehearse",
+    "cluster",
+    "snapshot",
+    "location",
+    "backup_secret_file",
+    "backup_secret_env",
+    "json",
+)
 
 
 def _add_options(parser: CommandParser) -> None:
@@ -30,9 +39,10 @@ def _add_options(parser: CommandParser) -> None:
     add_boolean_flag(
         parser,
         "--rehearse",
-        help="test the recovery: write no backups, and start no workers, scheduled jobs, alerts, or certificate orders",
+        help="test the recovery: block the tasks' connections to other hosts, and pause backups, scheduled jobs, alerts, and certificate orders",
     )
     parser.add_argument("--cluster", metavar="ID", help="cluster to recover, if several have used the kit")
+    add_repeatable_flag(parser, "--snapshot", metavar="ID", help="older snapshot to restore instead of a damaged one")
     parser.add_argument(
         "--from", dest="location", metavar="DESTINATION", help="location of moved backups (default: the one in the kit)"
     )

@@ -1,26 +1,23 @@
-"""Reads a kit and the options of a recovery, submits the operation, and prints its report."""
+"""Reads a kit and the options of a recovery, and submits the operation."""
 
 from __future__ import annotations
 
 import argparse
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from ipaddress import ip_address
+import shlex
+from collections.abc import Iterator
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from swarmbus.cli.formatting.json_view import to_json
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import UsageError
-from swarmbus.features.recovery.core.progress import DataResult, Progress, RecoveryRequest, Remark, check_same_recovery
-from swarmbus.features.recovery.core.status import UNRESTORED_KIND
+from swarmbus.cli.framework.saved_contexts import SavedContexts
+from swarmbus.features.recovery.cli.recover_report import print_report
+from swarmbus.features.recovery.core.progress import Progress, RecoveryRequest, check_same_recovery
 from swarmbus.features.recovery.kit_file import KIT_BYTES_MAX, read_kit
-from swarmbus.features.recovery.messages import BackupGap
-from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows.recover import RECOVERY, RUN_AGAIN, check_new_cluster, fetch_progress
-from swarmbus.features.recovery.workflows.report import fetch_report
 from swarmbus.features.recovery.workflows.settings import (
     fetch_credentials,
     fetch_settings,
@@ -31,24 +28,12 @@ from swarmbus.features.volume_backups.core.snapshot_selection import parse_time
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination, parse_destination
 from swarmbus.features.volume_backups.workflows.restic_runtime import ensure_restic_image
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
-from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.networking.ingress import ANY, get_routed_hostnames
-from swarmbus.kit.model.objects import Node, Service
-from swarmbus.kit.model.published_addresses import choose_node, list_published_addresses
+from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.status.transient import is_transient
-from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
-from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.system_tasks import is_system_service
+from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.text_files import format_secret_path, read_text
-from swarmbus.operations.context import fetch_cluster_time
-from swarmbus.operations.reachability import Reachability, find_public_hosts
+from swarmbus.operations.reachability import find_public_host
 from swarmbus.operations.stored.submission import follow_operation, submit_operation
-
-
-class DnsRecord(Value, frozen=True, kw_only=True):
-    name: str
-    type: str
-    value: str
 
 
 class RecoverCommand:
@@ -68,6 +53,7 @@ class RecoverCommand:
             cluster_id=flags.cluster or "",
             is_rehearsal=bool(flags.rehearse),
             replaced=tuple(sorted({*self._credentials, *self._secrets})),
+            snapshots=tuple(map(_parse_snapshot_id, flags.snapshot or ())),
         )
 
     async def run(self, context: Context, flags: argparse.Namespace) -> None:
@@ -75,7 +61,10 @@ class RecoverCommand:
             raise PermissionDenied("only admins can recover a cluster")
         context.output.on_interrupt = "interrupted: run the same command again to resume"
         await self._store_kit(context)
-        operation = await submit_operation(context, RECOVERY, self._request)
+        if self._request.is_rehearsal:
+            _mark_rehearsal(context)
+        request = replace(self._request, host=await find_public_host(context))
+        operation = await submit_operation(context, RECOVERY, request)
         try:
             await follow_operation(context, operation)
         except SwarmError as error:
@@ -86,9 +75,9 @@ class RecoverCommand:
             progress = await fetch_progress(context)
         if progress is None:
             raise FailedPrecondition("the recovery has finished, but its report was removed")
-        await _print_report(context, progress, is_json=flags.json)
+        await print_report(context, progress, is_json=flags.json)
         if any(each.is_failure for each in progress.list_remarks()):
-            raise FailedPrecondition(f"the recovery is incomplete: {RUN_AGAIN}")
+            raise _explain_failure(progress, flags.kit)
 
     @property
     def _has_replacements(self) -> bool:
@@ -117,6 +106,40 @@ class RecoverCommand:
         if (known := await fetch_settings(context)) is not None:  # A running recovery may have changed the mode.
             settings = replace(known, to=settings.to, key_id=settings.key_id, secrets=settings.secrets)
         await write_settings(context, replace(settings, image=image, kit_digest=self._kit.digest))
+
+
+def _mark_rehearsal(context: Context) -> None:
+    """Keep later commands, and those that this one suggests, from confusing the rehearsal with production."""
+    name, contexts = context.context_name, SavedContexts()
+    if name not in contexts.addresses:
+        return
+    context.output.selection = f"-s {shlex.quote(name)}"
+    contexts.rehearsals.add(name)
+    if contexts.current == name:
+        contexts.current = ""
+        context.output.print_to_stderr(
+            f"{name} is no longer the current context: select one with `swarmctl context use`"
+        )
+    contexts.save()
+
+
+def _explain_failure(progress: Progress, kit: str) -> FailedPrecondition:
+    request, results = progress.request, (each.result for each in progress.items if each.result is not None)
+    flags = [argument for each in results if each.fallback_id for argument in ("--snapshot", each.fallback_id)]
+    if not flags:
+        return FailedPrecondition(f"the recovery is incomplete: {RUN_AGAIN}")
+    flags += ("--at", request.at_text) if request.at_text else ()
+    flags += ("--rehearse",) if request.is_rehearsal else ()
+    return FailedPrecondition(
+        "the recovery is incomplete, because some backups are damaged",
+        hint=f"to finish it with the newest intact ones, run {swarmctl('backup recover', kit, *flags)}",
+    )
+
+
+def _parse_snapshot_id(text: str) -> str:
+    if not re.fullmatch(r"[0-9a-f]{8,64}", text):
+        raise InvalidArgument.at("--snapshot", "must be a snapshot ID of at least 8 characters", text)
+    return text
 
 
 def _parse_time(text: str, now: float) -> float:
@@ -150,83 +173,3 @@ def _read_credentials(flags: argparse.Namespace) -> Iterator[tuple[str, str]]:
         if not value.strip():
             raise InvalidArgument(f"cannot read {variable} from {format_secret_path(path)}: {reason}")
         yield variable, value if "\n" in value.strip() else value.strip()  # An ssh key needs its final newline.
-
-
-def list_dns_records(
-    services: Iterable[Service], nodes: Sequence[Node], hosts: Mapping[NodeId, str]
-) -> list[DnsRecord]:
-    """Return a record for each name that the gateways route. ``hosts`` has the public addresses of nodes."""
-    records = {}
-    for address in (*list_published_addresses(service, nodes) for service in services):
-        ingress = address.port.ingress
-        if not address.is_local and (node := choose_node(nodes, ingress.nodes, hosts)):
-            value = hosts.get(node.id, node.status.addr)
-            for name in {each.partition("/")[0] for each in get_routed_hostnames(ingress)} - {ANY, "localhost", value}:
-                if _get_record_type(name) == "CNAME":  # An IP address has no record.
-                    records[name] = DnsRecord(name=name, type=_get_record_type(value), value=value)
-    return [records[name] for name in sorted(records)]
-
-
-def _get_record_type(host: str) -> str:
-    try:
-        return "A" if ip_address(host).version == 4 else "AAAA"
-    except ValueError:
-        return "CNAME"
-
-
-def list_gap_remarks(gaps: Iterable[BackupGap], known: Sequence[Remark]) -> list[Remark]:
-    """Return the gaps that the recovery hasn't reported, without the advice to save files that are already lost."""
-    return [
-        Remark(text=gap.problem, remedy="" if gap.kind in {"host-directory", "anonymous-volume"} else gap.remedy)
-        for gap in gaps
-        if gap.kind != UNRESTORED_KIND
-        and not (gap.kind == "host-directory" and any(f"host path {gap.name}," in each.text for each in known))
-    ]
-
-
-async def _print_report(context: Context, progress: Progress, *, is_json: bool) -> None:
-    output, services = context.output, await context.client.services.list()
-    hosts = await find_public_hosts(context, (each.spec for each in services))
-    started = (each for each in services if each.id in progress.started and not is_system_service(each.spec))
-    await Reachability(context, hosts).check(started, is_running=True)
-    records = list_dns_records(services, await context.client.nodes.list(), hosts)
-    items = [DataResult(kind="state", name="cluster", as_of=progress.state_at)]
-    items += (each.result for each in progress.items if each.result is not None)
-    sites, remarks = progress.verification.sites if progress.verification else (), list(progress.list_remarks())
-    backups = await fetch_report(context)
-    remarks += list_gap_remarks(backups.gaps, remarks)
-    is_rehearsal, is_complete = progress.request.is_rehearsal, not any(each.is_failure for each in remarks)
-    if is_json:
-        summary = {"cluster": progress.cluster_id, "rehearsal": is_rehearsal, "complete": is_complete}
-        lists = {"items": items, "sites": sites, "dns": records, "notes": remarks}
-        output.print_line(to_json(summary | lists))
-        return
-    now = await fetch_cluster_time(context)
-    output.table(("KIND", "NAME", "AS OF", "AGE"), ((x.kind, x.name, *_format_time(x, now)) for x in items))
-    output.print_line("unchanged data is uploaded only once a day, so an older copy can still be complete")
-    if sites:
-        output.print_line()
-        output.table(("SITE", "SERVICE", "RESULT"), ((each.url, each.service, each.result) for each in sites))
-    if records:
-        output.print_line()
-        output.print_line("a real recovery would need these DNS records:" if is_rehearsal else "set these DNS records:")
-        for record in records:
-            output.print_line(f"  {record.name}  {record.type}  {record.value}")
-    output.print_line()
-    for remark in sorted(remarks, key=lambda each: (each.is_failure, each.is_warning)):
-        output.print_message(f"{remark.level}: {remark.text}")
-        if remark.remedy:
-            output.print_message(f"  hint: {remark.remedy}")
-    if is_complete and is_rehearsal:
-        output.print_line(f"rehearsed the recovery of cluster {progress.cluster_id}; its backups are unchanged")
-    elif is_complete:
-        output.print_line(f"recovered cluster {progress.cluster_id}")
-    if backups.mode == Mode.ENABLED:
-        kit = ", but need a new kit" if any(each.kind == "kit" for each in backups.gaps) else " with the same kit"
-        output.print_line(f"backups continue{kit}; see `swarmctl backup status`")
-
-
-def _format_time(item: DataResult, now: float) -> tuple[str, str]:
-    if item.as_of is None:
-        return "not restored" if item.problem else "no copy", ""
-    return format_timestamp(item.as_of), format_age(max(0.0, now - item.as_of))

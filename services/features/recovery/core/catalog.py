@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 
 import msgspec
@@ -69,10 +70,18 @@ class SavedCluster(Value, frozen=True, kw_only=True):
     states: tuple[StateVersion, ...] = ()
     """Oldest first."""
     warnings: tuple[str, ...] = ()
+    data_at: float = 0.0
+    """The time of its newest copy of a volume or a database. A cluster that changes only data uploads few states."""
+    forked_at: float = inf
+    """The time after which it lacks the data of its predecessor, although the user didn't select an earlier time."""
 
     @property
     def written_at(self) -> float:
         return self.states[-1].at if self.states else self.started_at
+
+    @property
+    def active_at(self) -> float:
+        return max(self.written_at, self.data_at)
 
 
 def sign_record(record: SignedRecord, master_key: str) -> bytes:
@@ -115,9 +124,10 @@ def select_cluster(clusters: Sequence[SavedCluster], *, at: float | None, cluste
     # A recovered cluster is newer than its predecessors, whatever their clocks show.
     replaced = {*each.predecessors for each in started}
     newest = max(started, key=lambda each: (each.id not in replaced, each.started_at, each.id))
-    until = newest.written_at if at is None else min(at, newest.written_at)
+    until = newest.active_at if at is None else min(at, newest.active_at)
+    since = max(min(newest.started_at, newest.forked_at), until - INACTIVE_S)
     for other in started:
-        if other is not newest and other.written_at > max(newest.started_at, until - INACTIVE_S):
+        if other is not newest and other.active_at > since:
             raise _build_choice_error("several clusters have written to the destination at the same time", started)
     if not newest.states:
         raise _build_choice_error(f"the state of the newest cluster, {newest.id}, is missing", started)
@@ -138,7 +148,7 @@ def _format_range(cluster: SavedCluster) -> str:
         return "no backups"
     # Timestamps are truncated to seconds, and the first one must be valid for --at.
     first = cluster.states[0].at + 1
-    return f"backups from {format_timestamp(first)} to {format_timestamp(max(first, cluster.written_at))}"
+    return f"backups from {format_timestamp(first)} to {format_timestamp(max(first, cluster.active_at))}"
 
 
 def _build_range_error(at: float, clusters: Sequence[SavedCluster]) -> NotFound:

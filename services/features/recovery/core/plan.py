@@ -29,10 +29,10 @@ from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
 from swarmbus.dispatcher.core.tasks.started_versions import STARTED_VERSIONS, compute_fingerprint
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
+from swarmbus.features.recovery.core.plan_addresses import AddressMoves
 from swarmbus.features.recovery.core.plan_holds import (
     carry_over_tasks,
     find_external_volume,
-    find_workers,
     hold_service,
     is_unfinished,
     list_one_shot_services,
@@ -72,7 +72,6 @@ from swarmbus.kit.model.objects import (
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, with_all_paused, with_original_data
 from swarmbus.kit.model.restored_services import restores_previous_spec
 from swarmbus.kit.model.retained_objects import is_retained
-from swarmbus.kit.model.security.tokens import compute_root_ca_digest
 from swarmbus.kit.model.security.users import KIND as USER_KIND
 from swarmbus.kit.model.security.users import is_user_resource
 from swarmbus.kit.model.spec_edits import replace_task
@@ -141,33 +140,33 @@ def plan_recovery(
     is_rehearsal: bool,
     now: float,
     copied: Collection[VolumeKey],
+    host: str = "",
 ) -> RecoveryPlan:
     """Plan a recovery. Plan again after the data is restored, because services follow their volumes.
 
     ``saved`` is the selected state, ``newest`` supplies the users, and ``current`` is a backup of this cluster.
     ``claimed`` has the IDs of the services that are restored together with their data. ``copied`` has the volumes that
-    the recovery restores, which may have been pinned only after the state was saved.
+    the recovery restores, which may have been pinned only after the state was saved. ``host`` is the address at which
+    the user reaches this cluster, if its nodes don't have that address.
     """
     late = sorted(set(copied) - _list_pins(saved).keys())
     saved = [*saved, *(_build_unlocated_pin(key, now) for key in late)]
-    return _Planner(saved, current, claimed, is_rehearsal=is_rehearsal).build_plan(newest, now)
-
-
-def describe_user_access(cluster: Cluster, nodes: Sequence[Node]) -> Note:
-    """Return the step after which the credentials of the lost cluster's users work in this one."""
-    address = min((each.remote_addr for each in nodes if each.remote_addr), default=Placeholder("HOST:PORT"))
-    digest = compute_root_ca_digest(cluster.root_ca.ca_cert)
-    command = swarmctl("context update", Placeholder("CONTEXT"), address, "--ca-digest", digest)
-    return Note(
-        text="users keep their keys and tokens, but the cluster has a new CA",
-        remedy=suggest("each user runs ", command),
-    )
+    addresses = (each.status.addr for each in list_usable_nodes(current))
+    moves = AddressMoves(saved, host or min(filter(None, addresses), default=""))
+    return _Planner(moves.objects, current, claimed, moves, is_rehearsal=is_rehearsal).build_plan(newest, now)
 
 
 class _Planner:
     def __init__(
-        self, saved: Sequence[Object], current: Sequence[Object], claimed: Collection[str], *, is_rehearsal: bool
+        self,
+        saved: Sequence[Object],
+        current: Sequence[Object],
+        claimed: Collection[str],
+        moves: AddressMoves,
+        *,
+        is_rehearsal: bool,
     ) -> None:
+        self._moves = moves
         self._saved = saved
         self._current = current
         self._claimed = claimed
@@ -199,22 +198,28 @@ class _Planner:
             cluster = replace(cluster, spec=with_all_paused(cluster.spec))
             for activity in Activity:
                 self._note(
-                    f"{activity} are paused in a rehearsal",
+                    "tasks cannot connect to hosts outside the cluster in a rehearsal"
+                    if activity is Activity.CONNECTIONS
+                    else f"{activity} are paused in a rehearsal",
                     suggest("to resume them, run ", format_resume_command(activity)),
                 )
             for volume in _select(self._saved, Volume):
                 self._note(f"cluster volume {volume.name} has the original data, which remains if you remove it here")
-        if cluster.spec.auto_lock_managers and not _select(self._current, Cluster)[0].spec.auto_lock_managers:
+        if latest := [each for each in (*_select(newest, Cluster), cluster) if each.spec.auto_lock_managers]:
+            # The user has the newest key, even in the recovery of an earlier time.
+            cluster = replace(
+                cluster, spec=replace(cluster.spec, auto_lock_managers=True), unlock_key=latest[0].unlock_key
+            )
             self._note(
-                "autolock was enabled in the lost cluster, but is disabled in this one",
-                suggest("run ", swarmctl("cluster update --autolock"), ", and save the new unlock key"),
+                "autolock is enabled, so a manager needs the unlock key whenever it starts",
+                suggest("make sure that you have the key that ", swarmctl("cluster unlock-key"), " prints"),
             )
         originals = {
             each.id: self._settle(each, now) for each in _select(self._saved, Service) if self._is_wanted(each)
         }
         services = self._hold_services([self._adapt(self._relink(each)) for each in originals.values()])
         services, notes = fit_reservations(services, self._nodes, cluster.spec.scheduling)
-        self._notes += notes
+        self._notes += (*notes, *self._moves.notes)
         adapted: dict[str, Object] = {each.id: each for each in services}
         records = {each.id: list(self._iter_records(originals[each.id], each)) for each in services}
         own = list(self._iter_storable([each for each in services if each.id not in self._claimed]))
@@ -331,7 +336,9 @@ class _Planner:
         return replace(service, update_status=None)
 
     def _relink(self, service: Service) -> Service:
-        """Return a service that refers to the secrets, configs, and image stores that replace saved ones."""
+        """Return a service that refers to the secrets, configs, and image stores that replace saved ones,
+        and to this cluster's address.
+        """
 
         def resolve(file_id: str) -> str:
             other = self._find_namesake(self._files[file_id]) if file_id in self._files else None
@@ -345,7 +352,7 @@ class _Planner:
             container = spec.task.container
             secrets = tuple(replace(each, secret_id=SecretId(resolve(each.secret_id))) for each in container.secrets)
             configs = tuple(replace(each, config_id=ConfigId(resolve(each.config_id))) for each in container.configs)
-            return replace_task(spec, container=replace(container, secrets=secrets, configs=configs))
+            return self._moves.apply(replace_task(spec, container=replace(container, secrets=secrets, configs=configs)))
 
         return change_specs(service, relink)
 
@@ -377,8 +384,6 @@ class _Planner:
     def _hold_services(self, services: Sequence[Service]) -> list[Service]:
         """Return the services, with those stopped that must not or can't start."""
         one_shot = list_one_shot_services(services)
-        files = {key: each.spec.data for key, each in self._files.items()}
-        workers = find_workers(services, files) if self._is_rehearsal else set()
         result = {each.id: each for each in services}
         exclusive: list[Service] = []
         for service in (each for each in services if each.id not in self._claimed and not is_turned_off(each.spec)):
@@ -390,9 +395,6 @@ class _Planner:
                 self._note(text, suggest("to run it, deploy it again or run ", command))
             elif self._is_rehearsal and has_work and (volume := find_external_volume(service.spec)):
                 result[service.id], note = stop_service(service, f"it would use the original data in {volume}")
-                self._notes.append(note)
-            elif service.id in workers and has_work:
-                result[service.id], note = stop_service(service, "it is a worker")
                 self._notes.append(note)
             elif self._is_running(service) and (obstacle := self._find_obstacle(service, exclusive)):
                 result[service.id], command = hold_service(service)
@@ -467,6 +469,8 @@ class _Planner:
     def _iter_lost_volumes(self, services: Sequence[Service]) -> Iterator[_Group]:
         """Yield the pins of the volumes that services mount and that aren't restored, each with its lost node."""
         members = {each.id for each in _select(self._current, Node) if each.backed_up_at is None}
+        stored = {each.id: each for each in _select(self._current, Service)}
+        services = [stored.get(each.id, each) for each in services]  # A user may have given one another volume.
         for key, volume in self._saved_pins.items():
             pin = self._pins.get(key)
             if pin is not None and pin.node_id in members:

@@ -1,14 +1,12 @@
-"""Keeps a recovery from repeating work, and a rehearsal from doing any. Does no I/O.
+"""Keeps a recovery from repeating work, and a rehearsal from using the original's storage. Does no I/O.
 
 Invariant: a job counts as done in the new cluster only if it finished in the lost one. Otherwise, it waits for the user.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from hashlib import sha256
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -19,9 +17,9 @@ from swarmbus.dispatcher.core.control.adapted_services import (
     format_scale_command,
     with_placement,
 )
-from swarmbus.kit.model.ids import ServiceId, TaskId
+from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
-from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, get_argv, is_global, is_job
+from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import DependencyCondition, MountType, RestartCondition, TaskState
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import recognize_database
@@ -30,12 +28,6 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
-
-_HOST: Final = re.compile(
-    r"(?://|@|(?:host|hostname|addr|address|server|upstream|backend)s?[\"']?[=: ]{1,3}[\"']?)([\w.-]{1,253})(?![\w.-])"
-    r"(?!(?::[^\s/@]{0,200})?@|://)|(?<![\w.-])([\w.-]{1,253}):\d{2,5}\b(?!@)"
-)
-"""A name where a host is expected: in a URL, before a port, or as the value of a setting such as ``DB_HOST``."""
 
 
 def hold_service(service: Service) -> tuple[Service, Remedy]:
@@ -106,41 +98,5 @@ def carry_over_tasks(service: Service, tasks: Sequence[Task], nodes: Sequence[No
     ]
 
 
-def find_workers(services: Sequence[Service], files: Mapping[str, bytes]) -> set[ServiceId]:
-    """Return the services that publish no port, and that no server needs. ``files`` has the secrets and configs.
-
-    In doubt, a service is a worker: a site without its backend only fails its check, but a worker can email customers.
-    """
-    needed = [each for each in services if _is_server(each.spec)]
-    workers = {each.id: each for each in services if not is_job(each.spec) and not _is_server(each.spec)}
-    for client in needed:  # The loop appends to ``needed``.
-        if not is_job(client.spec):
-            hosts = set(_iter_hosts(client.spec, files))
-            needed += [workers.pop(each.id) for each in list(workers.values()) if _needs(client.spec, hosts, each.spec)]
-    return set(workers)
-
-
 def _is_server(spec: ServiceSpec) -> bool:
     return bool(spec.endpoint.ports) or is_system_service(spec) or recognize_database(spec.task) is not None
-
-
-def _iter_hosts(spec: ServiceSpec, files: Mapping[str, bytes]) -> Iterator[str]:
-    container = spec.task.container
-    ids = (*(each.secret_id for each in container.secrets), *(each.config_id for each in container.configs))
-    contents = (files.get(each, b"").decode(errors="replace") for each in ids)
-    for text in (*container.env, " ".join(get_argv(container)), *contents):
-        yield from ((after or before).removeprefix("tasks.") for after, before in _HOST.findall(text.lower()))
-
-
-def _needs(client: ServiceSpec, hosts: set[str], other: ServiceSpec) -> bool:
-    name, labels = other.annotations.name.lower(), other.annotations.labels
-    networks = {each.target for each in client.task.networks}
-    shared = [each for each in other.task.networks if each.target in networks]
-    names = {name, *(alias.lower() for each in shared for alias in each.aliases)}
-    # A reverse proxy finds its backends by their labels.
-    is_routed = any(each.startswith(("traefik.http.", "traefik.tcp.", "caddy")) for each in labels)
-    if (shared and (names & hosts or is_routed)) or name in map(str.lower, client.task.placement.affinity):
-        return True
-    # Stack files often make a site depend on its own worker, only to start them together.
-    is_same_application = other.task.container.image == client.task.container.image
-    return not is_same_application and any(each.service.lower() == name for each in client.depends_on)

@@ -33,6 +33,10 @@ class RecoveryRequest(Value, frozen=True, kw_only=True):
     is_rehearsal: bool = False
     replaced: tuple[str, ...] = ()
     """The variables whose credentials the user has replaced."""
+    snapshots: tuple[str, ...] = ()
+    """The prefixes of the IDs of the older snapshots that the user has chosen."""
+    host: str = ""
+    """The address at which the user reaches the cluster, unless it is that of a node."""
 
 
 class DataResult(Value, frozen=True, kw_only=True):
@@ -45,6 +49,8 @@ class DataResult(Value, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     inconsistency: str = ""
     """The reason that the restored data may be corrupt."""
+    fallback_id: str = ""
+    """The intact snapshot that the user can choose, if the problem is a damaged one."""
 
 
 class ItemProgress(Value, frozen=True, kw_only=True):
@@ -125,7 +131,7 @@ class Progress(Value, frozen=True, kw_only=True):
         return self.predecessors[0].cluster_id
 
     def list_remarks(self) -> Iterator[Remark]:
-        yield from (Remark(text=text) for text in self.state_warnings)
+        yield from (Remark(text=text, is_warning=True) for text in self.state_warnings)
         yield from self.image_remarks or ()
         for result in (each.result for each in self.items if each.result is not None):
             yield from (Remark(text=text) for text in result.warnings)

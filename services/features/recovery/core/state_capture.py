@@ -35,7 +35,7 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.security.users import decode_user, is_user_resource
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob, is_job
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, parse_registry_host
 from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
@@ -52,6 +52,7 @@ OUTAGE_INTERVAL_S: Final = 3600.0
 """The minimum time between uploads that only record an outage, so that a flapping service causes few."""
 _STABLE_S: Final = 60.0
 _UNAVAILABLE_MAX: Final = 1000
+_ACTIVE_UPDATES: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 
 
 class CapturedState(Struct, frozen=True, kw_only=True):
@@ -86,7 +87,7 @@ class CapturedState(Struct, frozen=True, kw_only=True):
 
 
 def capture_state(state: StoreState, images: NeededImageIndex, now: float) -> CapturedState:
-    """Return the objects of a cluster backup, plus the users and the ACME account."""
+    """Return the objects of a cluster backup, plus the users, the ACME account, and the unlock key."""
     cluster = find_cluster(state, "")
     *groups, (settings,) = objects_to_back_up(state, state.take_snapshot())
     assert isinstance(settings, Cluster), "the cluster is the last object of a backup"
@@ -102,7 +103,7 @@ def capture_state(state: StoreState, images: NeededImageIndex, now: float) -> Ca
 
     return CapturedState(
         version=state.version,
-        groups=(*groups, (replace(settings, acme_account=cluster.acme_account),)),
+        groups=(*groups, (replace(settings, acme_account=cluster.acme_account, unlock_key=cluster.unlock_key),)),
         details=StateDetails(
             cluster_id=cluster.id,
             at=now,
@@ -168,12 +169,25 @@ def _select_lasting_fields(obj: Object, recurring: Container[str]) -> object:
 
 def _find_unavailable_services(view: StoreView, now: float) -> Iterator[str]:
     for service_id in sorted(view.services):
-        spec, tasks = view.services[service_id].spec, view.tasks_of_service(service_id).values()
-        if is_job(spec) or any(_is_working(each, now) for each in tasks):
+        service, tasks = view.services[service_id], view.tasks_of_service(service_id).values()
+        spec = service.spec
+        # A release can stop the old task first, and a recovery restores a version that may work.
+        is_updating = service.update_status is not None and service.update_status.state in _ACTIVE_UPDATES
+        if is_job(spec) or is_updating or any(_is_working(each, now) for each in tasks):
+            continue
+        if any(_is_first_attempt(each) for each in tasks):
             continue
         is_wanted = any(x.desired_state <= TaskState.RUNNING or x.status.error for x in tasks)
         if is_wanted and not is_system_service(spec):
             yield service_id
+
+
+def _is_first_attempt(task: Task) -> bool:
+    """Return whether a node is starting a task that replaces no failed one."""
+    is_starting = (
+        TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING and task.desired_state <= TaskState.RUNNING
+    )
+    return is_starting and not task.attempt and not task.status.error
 
 
 def _is_working(task: Task, now: float) -> bool:

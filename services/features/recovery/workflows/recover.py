@@ -4,6 +4,7 @@ Invariants:
 
 - Nothing is restored before the state is read and the data is known to fit. Until then, a failure removes the kit again.
 - Data is restored before the services that use it. An item that fails doesn't stop the others.
+- Only the user chooses an older copy instead of a damaged one.
 - Data, services, and users are restored once, so repeating a recovery never reverts what has happened since.
 - Backups continue only after the settings name each missing item, so that a second recovery reports it too.
 - The operation succeeds only if every item is restored and every service that worked before is verified.
@@ -18,8 +19,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.recovery.core.catalog import SavedCluster, select_cluster
-from swarmbus.features.recovery.core.plan import RecoveryPlan, describe_user_access, plan_recovery
+from swarmbus.features.recovery.core.catalog import INACTIVE_S, SavedCluster, select_cluster
+from swarmbus.features.recovery.core.plan import RecoveryPlan, plan_recovery
 from swarmbus.features.recovery.core.plan_placement import assign_nodes, list_usable_nodes
 from swarmbus.features.recovery.core.progress import (
     PROGRESS_NAME,
@@ -58,15 +59,16 @@ from swarmbus.features.recovery.workflows.state_store import (
     load_state,
     restore_images,
 )
+from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
 from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ClusterDestination, collect_overrides
-from swarmbus.features.volume_backups.core.data_items import DataItem, RecoverySource
+from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot, DataItem, RecoverySource
 from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecoveryPart
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, SwarmError, get_hints
+from swarmbus.kit.errors import AlreadyExists, DataLoss, FailedPrecondition, NotFound, SwarmError, get_hints
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Object, Secret, Service
-from swarmbus.kit.model.security.users import UserRole, is_user_resource
+from swarmbus.kit.model.objects import Cluster, Object, Secret, Service
+from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.remedy import suggest
 from swarmbus.kit.model.status.transient import is_lasting, is_transient
 from swarmbus.kit.model.stored_operations import OperationScope, limit_text
@@ -140,12 +142,13 @@ class _Recovery:
         self._saving = asyncio.Lock()
 
     async def run(self) -> Progress:
+        await self._dismiss_earlier_attempts()
         if (stored := await fetch_progress(self._context)) is None:
             await check_new_cluster(self._context)
         else:
             check_same_recovery(stored, self._request)
             replaced = tuple(sorted({*stored.request.replaced, *self._request.replaced}))
-            self._request = replace(stored.request, replaced=replaced)
+            self._request = replace(stored.request, replaced=replaced, snapshots=self._request.snapshots)
             self._progress = replace(stored, request=self._request, verification=None)
         if stored is None or not stored.is_restored:
             await self._read_state(stored)
@@ -156,6 +159,13 @@ class _Recovery:
         verification = await verify_services(self._context, self._progress.started, self._progress.unavailable)
         await self._save(lambda old: replace(old, verification=verification))
         return self._progress
+
+    async def _dismiss_earlier_attempts(self) -> None:
+        """Remove the issues of the failed attempts, whose work this one continues."""
+        for each in await self._client.operations.list():
+            if each.kind == RECOVERY.name and not each.state.is_active and each.is_incomplete:
+                with suppress(NotFound):
+                    await self._client.operations.cancel(each.id)
 
     async def _start_step(self, step: str) -> None:
         await self._journal.save(step, self._checkpoint)
@@ -184,6 +194,8 @@ class _Recovery:
         # Importing the workflows takes long enough to delay heartbeats.
         self._parts = {each.kind: each for each in await asyncio.to_thread(load_parts, DataRecoveryPart)}
         clusters = [x for x in await list_clusters(context, self._destination) if x.id != settings.cluster_id]
+        if len(clusters) > 1 and not (stored or request).cluster_id:
+            clusters = [await self._measure_activity(each) for each in clusters]
         cluster = select_cluster(clusters, at=request.at, cluster_id=(stored or request).cluster_id)
         self._state = newest = await load_state(
             context, self._destination, cluster, at=stored.state_at if stored else request.at
@@ -207,6 +219,22 @@ class _Recovery:
             )
         context.output.print_to_stderr(f"found cluster {cluster.id}, last changed {format_timestamp(self._state.at)}")
 
+    async def _measure_activity(self, cluster: SavedCluster) -> SavedCluster:
+        """Return a cluster with the times of its data."""
+        if not cluster.states:
+            return cluster
+        try:
+            objects = (await load_state(self._context, self._destination, cluster)).objects
+        except DataLoss:  # Its data can't be found, and can be as new as its next state would have been.
+            return replace(cluster, data_at=cluster.written_at + INACTIVE_S)
+        source = RecoverySource(destination=await get_destination(self._context, self._settings, cluster.id))
+        listings = await _finish_all(x.list_items(self._context, objects, [source], None) for x in self._parts.values())
+        times = [each.meta.created_at for each in objects if isinstance(each, Cluster)]
+        for settings in filter(None, (decode_record(each, Settings) for each in objects)):
+            times += (each.until for each in settings.predecessors[:1])
+        data_at = max((item.as_of for items in listings for item in items), default=0.0)
+        return replace(cluster, data_at=data_at, forked_at=max(times))
+
     @property
     def _saved_settings(self) -> Settings:
         found = (decode_record(each, Settings) for each in self._state.objects)
@@ -227,10 +255,10 @@ class _Recovery:
 
     async def _list_items(self, *, is_first: bool) -> list[DataItem]:
         context, at = self._context, self._request.at
-        sources = [
-            RecoverySource(destination=await get_destination(context, self._settings, x.cluster_id), until=x.until)
-            for x in self._progress.predecessors
-        ]
+        sources = []
+        for each in self._progress.predecessors:
+            destination = await get_destination(context, self._settings, each.cluster_id)
+            sources.append(RecoverySource(destination=destination, until=each.until, chosen=self._request.snapshots))
         if is_first:  # The lost hosts' clocks may have been ahead of this one.
             sources[0] = replace(sources[0], until=None)
         listings = await _finish_all(x.list_items(context, self._objects, sources, at) for x in self._parts.values())
@@ -251,6 +279,12 @@ class _Recovery:
             earlier = known.get((item.kind, item.name))
             chosen = earlier.node_id if earlier and earlier.node_id in usable else node_id
             entries[item.kind, item.name] = ItemProgress(item=item, node_id=chosen)
+        for chosen_id in self._request.snapshots:
+            if not any(each.item.snapshot_id.startswith(chosen_id) for each in entries.values()):
+                raise FailedPrecondition(
+                    f"snapshot {chosen_id} is not a copy of a volume or a database that remains to be restored",
+                    hint="omit --snapshot to see the snapshots that you can choose",
+                )
         first, *older = progress.predecessors
         until = max((first.until, *(each.as_of for each in items)))
         predecessors = (replace(first, until=until), *(replace(x, until=min(x.until, until)) for x in older))
@@ -283,6 +317,7 @@ class _Recovery:
             claimed={*each.list_claimed(stored) for each in self._progress.items},
             is_rehearsal=self._request.is_rehearsal,
             now=await fetch_cluster_time(self._context),
+            host=self._request.host,
         )
 
     async def _restore(self) -> None:
@@ -290,6 +325,7 @@ class _Recovery:
         if not self._progress.has_objects:
             await self._start_step("restoring the settings, secrets, and networks")
             await self._client.backups.recover(plan.foundation, at=self._state.at)
+            await self._keep_autolock()
         if self._progress.image_remarks is None:
             await self._restore_images()
         if pending := [each for each in self._progress.items if each.result is None]:
@@ -311,6 +347,13 @@ class _Recovery:
             )
         if not (self._progress.has_failed_images or any(each.is_failure for each in self._progress.list_remarks())):
             await self._save(lambda old: replace(old, is_restored=True, held_images=()))
+
+    async def _keep_autolock(self) -> None:
+        """Enable autolock with a new key if the state lacks the old one, as those of 0.5.0 do."""
+        is_wanted = any(isinstance(x, Cluster) and x.spec.auto_lock_managers for x in (*self._objects, *self._newest))
+        if is_wanted and not (cluster := await self._client.clusters.get()).spec.auto_lock_managers:
+            await self._client.clusters.update(cluster.id, lambda spec: replace(spec, auto_lock_managers=True))
+            self._journal.warn("the cluster has a new unlock key: save the output of `swarmctl cluster unlock-key`")
 
     async def _record_unrestored(self, plan: RecoveryPlan) -> None:
         """List the missing items in the settings, which are backed up, and report those of earlier recoveries."""
@@ -347,6 +390,8 @@ class _Recovery:
         """Restore an item. Raises an error only if the cluster or the storage as a whole fails."""
         item = entry.item
         result = DataResult(kind=item.kind, name=item.name)
+        if item.problem is not None and item.problem.fallback_id:
+            return _offer_fallback(result, item.problem.text, item.problem.fallback_id)
         if item.problem is not None:
             return replace(result, problem=item.problem.text, remedy=str(item.problem.remedy))
         for _ in range(ITEM_ATTEMPTS_MAX):
@@ -354,6 +399,8 @@ class _Recovery:
                 done = await self._parts[item.kind].recover_item(
                     self._context, item, objects, entry.node_id, is_rehearsal=self._request.is_rehearsal
                 )
+            except DamagedSnapshot as error:
+                return _offer_fallback(result, f"cannot restore {item.kind} {item.name}: {error}", error.fallback_id)
             except SwarmError as error:
                 await list_clusters(self._context, self._destination)  # The leader retries during an outage.
                 problem = limit_text(f"cannot restore {item.kind} {item.name}: {error}")
@@ -370,10 +417,7 @@ class _Recovery:
         return result
 
     async def _restore_services(self, plan: RecoveryPlan) -> None:
-        notes = plan.notes
-        if any(map(is_user_resource, self._newest)):
-            notes += (describe_user_access(await self._client.clusters.get(), await self._client.nodes.list()),)
-        remarks = tuple(Remark(text=x.text, remedy=str(x.remedy), is_failure=x.is_failure) for x in notes)
+        remarks = tuple(Remark(text=x.text, remedy=str(x.remedy), is_failure=x.is_failure) for x in plan.notes)
         started = tuple(sorted(plan.started.union(self._progress.started)))
         await self._save(lambda old: replace(old, remarks=remarks, started=started))
         await self._start_step("starting the services")
@@ -388,6 +432,14 @@ class _Recovery:
         for node_id in plan.obsolete_nodes:
             with suppress(NotFound):
                 await self._client.nodes.remove(node_id, force=True)
+
+
+def _offer_fallback(result: DataResult, problem: str, snapshot_id: str) -> DataResult:
+    short_id = snapshot_id[:TOKEN_LENGTH]
+    remedy = f"to restore that backup, repeat the recovery with --snapshot {short_id}"
+    return replace(
+        result, problem=limit_text(problem.replace(snapshot_id, short_id)), remedy=remedy, fallback_id=short_id
+    )
 
 
 def _find_last_successor(cluster: SavedCluster, clusters: Sequence[SavedCluster]) -> SavedCluster:

@@ -48,7 +48,7 @@ _DEFAULTS: Final = ReleasePlan(stack="")
 
 
 async def verify_services(context: Context, service_ids: Collection[str], unavailable: Collection[str]) -> Verification:
-    """Check the services that still exist. Those in ``unavailable`` get one short check, and can't fail the recovery."""
+    """Check the services that still exist. Those in ``unavailable`` get one attempt, and can't fail the recovery."""
     services = sorted((x for x in await context.client.services.list() if x.id in service_ids), key=lambda x: x.name)
     nodes, slots = await context.client.nodes.list(), asyncio.Semaphore(CONCURRENT_CHECKS_MAX)
     checks = [_ServiceCheck(context, each, nodes, was_broken=each.id in unavailable) for each in services]
@@ -139,7 +139,7 @@ class _ServiceCheck:
 
     async def _wait_until_converged(self) -> str:
         """Return the reason that the service doesn't run, or an empty string."""
-        reason, timeout_s = "", GUESS_TIMEOUT_S if self._was_broken else START_TIMEOUT_S
+        reason, timeout_s = "", get_deadline(self._service.spec, _DEFAULTS) if self._was_broken else START_TIMEOUT_S
         async for _ in Poll(self._context.clock, self._retry_for_s, RETRY_S):
             try:
                 async with asyncio.timeout(timeout_s):

@@ -27,9 +27,7 @@ from swarmbus.features.volume_backups.records import (
 from swarmbus.features.volume_backups.spec.destinations import HINT
 from swarmbus.features.volume_backups.spec.options import DEFAULT_RETENTION, BackupOptions, parse_cron_expression
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE
 from swarmbus.kit.model import parsing
-from swarmbus.kit.model.objects import JobStatus
 from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot
 from swarmbus.kit.model.specs import ReplicatedJob
 from swarmbus.kit.model.status.backup_messages import reports_inconsistency
@@ -156,20 +154,9 @@ _JOB_FLAG = argument(
     add_list_output_flags,
 )
 async def _list_backups(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.system_tasks import is_cluster_job  # noqa: PLC0415 - slow to import
-    from swarmbus.features.volume_backups.workflows.backup import find_backup_problem, get_backup_job  # noqa: PLC0415 - slow to import
-    from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources  # noqa: PLC0415 - slow to import
+    from swarmbus.features.volume_backups.workflows.listing import list_backups  # noqa: PLC0415 - slow to import
 
-    service = await get_backup_job(context, flags.volume, flags.place)
-    if is_cluster_job(service.spec) and len(await fetch_cluster_sources(context)) > 1:
-        context.output.print_to_stderr(
-            "backups from before the recovery are not listed: to restore one, run "
-            f"`swarmctl volume restore {flags.volume} --from {CLUSTER_DESTINATION} --at TIME --as NAME`"
-        )
-    saved = (service.job_status or JobStatus()).saved[::-1]
-    if problem := await find_backup_problem(context, service):
-        context.output.print_to_stderr(f"warning: {problem.what}; {problem.remedy}")
-        saved = () if problem.backup_state in BACKUPS_UNUSABLE else saved
+    saved = await list_backups(context, flags.volume, flags.place)
     now = context.clock.wall()
     rows = [
         (

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Self
 
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
@@ -17,6 +19,8 @@ class RecoverySource(Value, frozen=True, kw_only=True):
     destination: ClusterDestination
     until: float | None = None
     """The time up to which the snapshots count, or None if all do."""
+    chosen: tuple[str, ...] = ()
+    """The prefixes of the IDs of snapshots that the user has chosen over all later ones of their repositories."""
 
     def limit_time(self, at: float | None) -> float | None:
         """Return the latest time that a request for ``at`` may use in this source, or None for any time."""
@@ -37,6 +41,18 @@ class ItemProblem(Value, frozen=True, kw_only=True):
     text: str
     """A clause that names the item."""
     remedy: Remedy = NO_REMEDY
+    fallback_id: str = ""
+    """The older snapshot that the user can choose instead."""
+
+
+class DamagedSnapshot(FailedPrecondition):
+    """The requested snapshot can't be read, but an older one can."""
+
+    fallback_id = ""
+
+    def with_fallback(self, snapshot_id: str) -> Self:
+        self.fallback_id = snapshot_id
+        return self
 
 
 class DataItem(Value, frozen=True, kw_only=True):

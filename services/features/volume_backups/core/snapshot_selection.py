@@ -11,10 +11,11 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final
 
-from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
-from swarmbus.features.volume_backups.records import REPORTED_BACKUPS_MAX
+from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH, Snapshot
+from swarmbus.features.volume_backups.records import INCONSISTENT, REPORTED_BACKUPS_MAX
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import SavedVolume
+from swarmbus.kit.model.status.backup_messages import format_fallback
 from swarmbus.kit.model.syntax.cron import parse_zone
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.syntax.value_parsing import parse_duration_s
@@ -114,6 +115,18 @@ def _no_matching_backup_error(message: str, volume: str) -> FailedPrecondition:
     return FailedPrecondition(
         message, hint=f"`swarmctl volume backups {volume}` lists the backups; write a date as 2026-12-21, an age as 3h"
     )
+
+
+def list_fallbacks(snapshots: Sequence[Snapshot]) -> list[Snapshot]:
+    """Order the snapshots that can replace a damaged one: newest first, but consistent ones before all others."""
+    return sorted(snapshots, key=lambda each: (INCONSISTENT in (each.tags or ()), -each.created_at))
+
+
+def describe_fallback(damage: str, fallback: Snapshot) -> str:
+    time = format_timestamp(fallback.created_at)
+    if INCONSISTENT in (fallback.tags or ()):
+        time += ", which is not consistent"
+    return format_fallback(damage, fallback.id, time)
 
 
 def parse_time(text: str, now: float) -> float | None:

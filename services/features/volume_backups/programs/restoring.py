@@ -4,6 +4,7 @@ Invariants:
 
 - The volume gets the whole snapshot or nothing, and no existing data is overwritten or deleted.
 - A database's consistent copy replaces its live files, unless the copy is left over from an earlier backup.
+- A damaged or unreadable snapshot causes an error that names the newest intact one, which only the user can choose.
 - A snapshot that may mix different moments always causes a warning or an error.
 """
 
@@ -14,6 +15,7 @@ import stat
 import subprocess
 import tarfile
 from collections.abc import Sequence
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +34,8 @@ from swarmbus.features.volume_backups.core.snapshot_selection import (
     SELECTION,
     SET_ASIDE,
     SnapshotSelector,
+    describe_fallback,
+    list_fallbacks,
 )
 from swarmbus.features.volume_backups.programs import database_files
 from swarmbus.features.volume_backups.programs.extended_attributes import may_lack_attributes, restore_attributes
@@ -51,6 +55,9 @@ _HOOK_MAX_S: Final = 24 * 3600.0
 """How long before a snapshot of an earlier release its ``before`` hook may have started."""
 _FRESH_COPY_S: Final = 300.0
 """A copy that was written at most this long before a snapshot of an earlier release is from the same run."""
+_FALLBACKS_MAX: Final = 30
+"""The number of older snapshots that are read in search of an intact one."""
+_CHUNK_BYTES: Final = 1 << 20
 
 
 def run_restore_task(repository: ResticRepository, now: float, *, verify: bool, read_all: bool, has_dump: bool) -> None:
@@ -128,7 +135,15 @@ def restore_snapshot(
         raise FailedPrecondition(f"cannot restore into {directory}, because it is a symbolic link: remove the link")
     if not aside and directory.exists() and any(directory.iterdir()):
         raise FailedPrecondition(f"{directory} is not empty: a backup is never restored over existing data")
-    snapshots = repository.list_complete_snapshots()
+    listing = repository.list_all_snapshots()
+    snapshots = listing.backups
+    if not any(selection.names(each.id) for each in snapshots):
+        until = selection.until or inf
+        older = [each for each in snapshots if each.created_at <= until]
+        if listing.is_partial:
+            raise _explain_damage(repository, "a snapshot is unreadable, and may be the requested one", older)
+        if selection.after and not any(selection.after < each.created_at for each in older):
+            raise _explain_damage(repository, f"{selection} is missing from the repository", older)
     try:
         snapshot = find_matching_snapshot(snapshots, selection, repository.name)
     except (NotFound, FailedPrecondition) as error:
@@ -142,7 +157,15 @@ def restore_snapshot(
         sparse = ("--sparse",) if "--sparse" in repository.run("restore", "--help") else ()
         checked = ("--verify",) if verify else ()
         included = (f"--include=/*/{each}" for each in patterns)
-        repository.run("restore", "-q", snapshot.id, "--target", str(arriving), *sparse, *checked, *included)
+        try:
+            repository.run("restore", "-q", snapshot.id, "--target", str(arriving), *sparse, *checked, *included)
+        except FailedPrecondition as error:
+            if _is_intact(repository, snapshot):
+                raise
+            print(f"error: {error}", flush=True)
+            older = [x for x in snapshots if x.series == snapshot.series and x.created_at < snapshot.created_at]
+            damage = f"snapshot {snapshot.id[:8]} of {format_timestamp(snapshot.created_at)} is damaged"
+            raise _explain_damage(repository, damage, older) from None
         top, *others = [*arriving.iterdir()] or [arriving / directory.name]
         if others or top.is_symlink() or not top.is_dir():
             raise FailedPrecondition(f"snapshot {snapshot.id[:8]} doesn't contain the directory of a volume")
@@ -169,6 +192,30 @@ def restore_snapshot(
         print(f"warning: {warning}", flush=True)
     branches = group_branches(each for each in snapshots if each.series == snapshot.series)
     return bookmark_restore(branches, snapshot, repository.destination_id)
+
+
+def _is_intact(repository: ResticRepository, snapshot: Snapshot) -> bool:
+    """Read all of a snapshot, which verifies its checksums. Raises a SwarmError if the repository doesn't respond."""
+    try:
+        with repository.stream_restic_output("dump", "-q", "--no-lock", snapshot.id, "/") as archive:
+            while archive.read(_CHUNK_BYTES):
+                pass
+    except FailedPrecondition:
+        repository.list_all_snapshots()
+        return False
+    return True
+
+
+def _explain_damage(repository: ResticRepository, damage: str, older: Sequence[Snapshot]) -> FailedPrecondition:
+    candidates = list_fallbacks(older)[:_FALLBACKS_MAX]
+    if (intact := next((each for each in candidates if _is_intact(repository, each)), None)) is not None:
+        message = describe_fallback(damage, intact)
+    elif candidates:
+        message = f"{damage}, and none of the {len(candidates)} backups before it is intact"
+    else:
+        message = f"{damage}, and the repository has no earlier backup"
+    write_task_message(message)
+    return FailedPrecondition(message)
 
 
 def _prepare_databases(top: Path, snapshot: Snapshot, *, has_dump: bool) -> str:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
+from itertools import product
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmbus.client.build import service_spec
 from swarmbus.features.volume_backups.core import cluster_jobs
+from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
@@ -26,6 +28,7 @@ from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.storage.local_volumes import DOCKER, VolumeKey, get_volume_reference_names, is_volume_name
 from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.operations.context import Context
 from swarmbus.operations.system_services import with_secrets
@@ -101,13 +104,32 @@ def get_source_repository(source: RecoverySource, name: str) -> jobs.BackupRepos
     )
 
 
+def name_repositories(volume: str, job: Service | None) -> dict[VolumeKey, str]:
+    """Return the repositories that a volume's name can refer to. ``job`` is its cluster job, if it has one."""
+    if job is not None:
+        return {backup.volume: backup.repository for _, backup in jobs.list_backup_jobs((job,))}
+    keys = (VolumeKey(engine=engine, name=volume.rpartition("/")[2]) for engine in ("", DOCKER))
+    named = (key for key in keys if volume in get_volume_reference_names(key) and is_volume_name(key.name))
+    return {key: cluster_jobs.name_cluster_repository(key) for key in named}
+
+
 class SourceReader:
     """Reads repositories through a temporary task. Calling it lists one."""
 
-    def __init__(self, run: Callable[[Sequence[str]], Awaitable[bytes]]) -> None:
-        self._run, self._slots = run, asyncio.Semaphore(LISTINGS_MAX)
+    def __init__(self, run: Callable[[Sequence[str]], Awaitable[bytes]], sources: Sequence[RecoverySource]) -> None:
+        self._run, self._sources, self._slots = run, sources, asyncio.Semaphore(LISTINGS_MAX)
 
     async def __call__(self, source: RecoverySource, repository: str) -> Listing:
+        """List a repository without the snapshots that are later than a chosen one, which a predecessor can have."""
+        candidates = self._sources[self._sources.index(source) :] if source.chosen else ()
+        for candidate in candidates:
+            snapshots = (await self._list(candidate, repository)).snapshots
+            for position, snapshot in enumerate(snapshots):
+                if snapshot.id.startswith(source.chosen):
+                    return Listing(snapshots=snapshots[: position + 1] if candidate == source else ())
+        return await self._list(source, repository)
+
+    async def _list(self, source: RecoverySource, repository: str) -> Listing:
         async with self._slots:
             output = await self._run((*INSPECT_REPOSITORY, repository, source.destination.to))
         return decode_json(
@@ -123,7 +145,7 @@ class SourceReader:
                     return await self._run((*READ_SNAPSHOT_FILE, snapshot_id, path, repository, source.destination.to))
             except FailedPrecondition as error:
                 failure = str(error)
-            check_listing(await self(source, repository))
+            check_listing(await self._list(source, repository))
         raise DataLoss(failure)
 
 
@@ -136,7 +158,7 @@ async def open_listings(
     spec = with_secrets(service_spec(f"list-backups-of-{noun}", command=("true",)), first.task_secrets)
     spec = jobs.place_reader(jobs.with_image(spec, first.image))
     async with open_temporary_task(context, spec, f"list the backups of {noun}") as run:
-        yield SourceReader(run)
+        yield SourceReader(run, sources)
 
 
 def check_listing(listing: Listing) -> Listing:
@@ -150,18 +172,36 @@ def check_listing(listing: Listing) -> Listing:
     return listing
 
 
+async def list_cluster_snapshots(
+    context: Context, sources: Sequence[RecoverySource], repositories: Collection[str]
+) -> list[Snapshot]:
+    """Return the snapshots of a cluster and its predecessors, oldest first. Warns about those that are unreadable."""
+    found: list[Snapshot] = []
+    async with open_listings(context, sources) as read:
+        for source, repository in product(sources, repositories):
+            listing = await read(source, repository)
+            try:
+                found += check_listing(listing).snapshots
+            except DataLoss as error:
+                context.output.print_to_stderr(f"warning: {error}")
+            if listing.is_partial:
+                context.output.print_to_stderr("warning: a snapshot is unreadable, and is not listed")
+    return sorted(found, key=lambda each: each.created_at)
+
+
 async def find_cluster_copy(
     read: ReadListing, sources: Sequence[RecoverySource], repository: str, selection: SnapshotSelector
 ) -> ClusterCopy | None:
     """Return the newest source with a matching snapshot. Raises DataLoss for a damaged repository, or a SwarmError.
 
-    A source that can't be read is never skipped, because an older one would silently supply outdated data.
+    A source that can't be read is never skipped, because an older one would silently supply outdated data. Only a
+    snapshot's ID selects one regardless.
     """
     for source in sources:
         listing = check_listing(await read(source, repository))
         limited = replace(selection, until=source.limit_time(selection.until) or 0.0)
         if any(limited.matches_snapshot(each.id, each.created_at) for each in listing.snapshots):
             return ClusterCopy(source, listing, limited)
-        if listing.is_partial:
+        if listing.is_partial and selection.until:
             raise DataLoss(f"restic cannot load the snapshots of {repository}")
     return None

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import msgspec
 
 from swarmbus.client.client import Client
-from swarmbus.features.volume_backups.core.cluster_jobs import name_cluster_repository
-from swarmbus.features.volume_backups.core.data_items import RecoverySource
+from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
+from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot, RecoverySource
 from swarmbus.features.volume_backups.core.restore_target import check_volume_replaceable, choose_target
 from swarmbus.features.volume_backups.core.snapshot_selection import (
     SELECTION,
@@ -47,8 +47,8 @@ from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACK
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
 from swarmbus.kit.model.previous_release.backup_results import reports_branch_choices
-from swarmbus.kit.model.status.backup_messages import reports_inconsistency
-from swarmbus.kit.model.status.remedy import swarmctl
+from swarmbus.kit.model.status.backup_messages import parse_fallback, reports_inconsistency
+from swarmbus.kit.model.status.remedy import Remedy, swarmctl
 from swarmbus.kit.model.status.volume_availability import (
     Nodes,
     find_available_copy,
@@ -61,7 +61,6 @@ from swarmbus.kit.model.storage.local_volumes import (
     NODE_ENGINE_NAME,
     VolumeKey,
     get_volume_key,
-    get_volume_reference_names,
     is_volume_name,
 )
 from swarmbus.kit.model.syntax.time_format import format_time_ago, format_timestamp
@@ -170,9 +169,14 @@ async def run_restore(context: Context, volume: str, options: RestoreOptions) ->
     try:
         node_id, snapshot, warning = await watch_restore(context, key, request, job, pinned)
     except _RejectedAsInconsistent as error:
-        again = swarmctl("volume restore", volume, *_list_source_flags(options, request), "--as", f"{key.name}-dump")
+        at = options.at if request.selected_snapshot is None else request.selected_snapshot.id
+        again = _format_command(volume, options._replace(at=at, new_name=f"{key.name}-dump", force=False))
         error.add_note(f"nothing was restored. To get the dump, run {again}, and load it into an empty database")
         error.add_note("to start on the copied files anyway, add --allow-inconsistent")
+        raise
+    except DamagedSnapshot as error:
+        again = _format_command(volume, options._replace(at=error.fallback_id[:TOKEN_LENGTH]))
+        error.add_note(f"nothing was restored. To restore that backup, run {again}")
         raise
     node = get_node_display_name(node_id, nodes)
     return RestoreResult(
@@ -189,11 +193,16 @@ def _name_old_copy(key: VolumeKey, now: float) -> str:
     return key.name[: NAME_MAX - len(suffix)] + suffix
 
 
-def _list_source_flags(options: RestoreOptions, request: BackupSelection) -> list[str]:
-    """Return the flags that select the same snapshot again."""
-    at = options.at if request.selected_snapshot is None else request.selected_snapshot.id
-    flags = (("--at", at), ("--from", options.source), *(("--secret", each) for each in options.secrets))
-    return [argument for flag, value in flags if value for argument in (flag, value)]
+def _format_command(volume: str, options: RestoreOptions) -> Remedy:
+    flags = [("--at", options.at), ("--from", options.source), *(("--secret", each) for each in options.secrets)]
+    flags += ("--as", options.new_name), ("--node", options.node)
+    arguments = [argument for flag, value in flags if value for argument in (flag, value)]
+    switches = {
+        "--verify": options.verify,
+        "--force": options.force,
+        "--allow-inconsistent": options.allow_inconsistent,
+    }
+    return swarmctl("volume restore", volume, *arguments, *(flag for flag, is_set in switches.items() if is_set))
 
 
 async def watch_restore(
@@ -339,6 +348,8 @@ async def finish_restore(context: Context, key: VolumeKey, request: BackupSelect
         for failed in await context.list_service_tasks(job):
             if reports_branch_choices(failed.status.error):
                 raise AmbiguousSelection(f"cannot select a backup: {failed.status.error}") from None
+            if fallback_id := parse_fallback(failed.status.error):
+                raise DamagedSnapshot(failed.status.error).with_fallback(fallback_id) from None
             if reports_inconsistency(failed.status.error):
                 raise _RejectedAsInconsistent(f"cannot restore {request}: {failed.status.error}") from None
         raise
@@ -421,17 +432,14 @@ async def _find_cluster_backup(
                 f"--from {CLUSTER_DESTINATION}"
             )
         return None
-    if cluster is None:
-        keys = (VolumeKey(engine=engine, name=volume.rpartition("/")[2]) for engine in ("", DOCKER))
-        named = (key for key in keys if volume in get_volume_reference_names(key) and is_volume_name(key.name))
-        repositories = {key: name_cluster_repository(key) for key in named}
-    else:
+    if cluster is not None:
         [(_, backup)] = jobs.list_backup_jobs((cluster,))
         with suppress(FailedPrecondition):  # The snapshot can be older than the job.
             if (request := await select_backup(context, cluster, volume, options.at)).selected_snapshot is not None:
                 return backup.volume, request
-        repositories = {backup.volume: backup.repository}
-    return await _search_sources(context, sources, repositories, volume, options.at)
+    return await _search_sources(
+        context, sources, cluster_copies.name_repositories(volume, cluster), volume, options.at
+    )
 
 
 async def _search_sources(

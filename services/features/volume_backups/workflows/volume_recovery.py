@@ -25,7 +25,7 @@ from swarmbus.features.volume_backups.core.data_items import (
     RecoveredItem,
     RecoverySource,
 )
-from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
+from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector, describe_fallback, list_fallbacks
 from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, CONSISTENT, PREFERS_DUMP
 from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, REPLACED_NODE, Restore
 from swarmbus.features.volume_backups.workflows import cluster_copies, restore
@@ -88,7 +88,8 @@ async def list_volume_items(
         if isinstance(item, BaseException):
             raise item
         is_unreadable = item.problem is not None and item.problem.kind is ProblemKind.UNREADABLE
-        if key in pinned or is_unreadable or item.as_of > deployed_at:
+        is_chosen = item.snapshot_id.startswith(sources[0].chosen)
+        if key in pinned or is_unreadable or is_chosen or item.as_of > deployed_at:
             name = get_volume_reference_names(key)[sum(each.name == key.name for each in keys) > 1]
             # No remedy exists for an unused volume without a copy, so a failure would keep the recovery from finishing.
             has_no_copy = item.problem is not None and item.problem.kind is ProblemKind.NO_COPY
@@ -139,7 +140,12 @@ async def select_item(
     if pinned is None and found.listing.is_partial and head.created_at <= deployed_at:
         text = f"a snapshot of volume {key.name} is unreadable, and the others are from an earlier volume"
         return replace(item, problem=ItemProblem(kind=ProblemKind.UNREADABLE, text=text, remedy=remedy))
-    warnings = [f"a snapshot of {key.name} is unreadable, and may be newer"] if found.listing.is_partial else []
+    if found.listing.is_partial:
+        fallback = list_fallbacks(branches[-1].snapshots)[0]
+        text = describe_fallback(f"a snapshot of volume {key.name} is unreadable, and may be the newest", fallback)
+        problem = ItemProblem(kind=ProblemKind.UNREADABLE, text=text, fallback_id=fallback.id)
+        return replace(item, as_of=head.created_at, problem=problem)
+    warnings = []
     if pinned is not None and head.created_at < pinned.held.made_at:
         since = format_timestamp(pinned.held.made_at)
         warnings.append(f"{key.name} has its data from before it was recreated, moved, or restored at {since}")

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
+
+from swarmbus.kit.model.ids import NodeId
 
 
 def unmap_address(address: str) -> str:
@@ -32,3 +35,10 @@ def overlay_namespace_address(node: str) -> str:
 def is_namespace_address(via: str, node: str) -> bool:
     """Return whether a ``host:port`` is in a node's overlay namespace. Some networks use that range for hosts."""
     return via.startswith("24") and via.partition(":")[0] == overlay_namespace_address(node)
+
+
+def derive_uplink_addresses(node: NodeId) -> tuple[str, str]:
+    """Return the link-local addresses of both ends of a node's uplink. They differ between nodes on the same host."""
+    number = int.from_bytes(hashlib.sha256(node.encode()).digest()[:2], "big") & 0x7EFE | 0x0100
+    first = (169 << 24) + (254 << 16) + number
+    return str(ip_address(first)), str(ip_address(first + 1))

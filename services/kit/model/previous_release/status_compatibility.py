@@ -9,6 +9,7 @@ _UNKNOWN_CODES = frozenset(
         ReasonCode.ADDRESS_CHANGED,
         ReasonCode.PORT_ACCESS_CHANGED,
         ReasonCode.DIRECTORY_LOST,
+        ReasonCode.CONNECTIONS_OPEN,
         ReasonCode.STOPPED_FOR_BACKUP,
     }
 )

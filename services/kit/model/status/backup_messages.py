@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -11,6 +12,7 @@ ALREADY_PAUSED: Final = "their tasks have already paused within the last hour"
 EARLIER_INSTANT: Final = "the snapshot is from the last pause of the volume's tasks, which pause only once an hour"
 """The first note of a run whose snapshot is older than the run."""
 _INCONSISTENT: Final = "the snapshot is not consistent"
+_FALLBACK: Final = re.compile(r"; the newest intact backup is snapshot ([0-9a-f]+) of ")
 
 
 def format_inconsistency(cause: str) -> str:
@@ -42,3 +44,14 @@ def format_branch_conflict(snapshot_id: str, time: str) -> str:
 def format_branch_choices(choices: Iterable[str]) -> str:
     """Return the error of a restore task whose selection is ambiguous."""
     return BRANCH_CHOICES + " or ".join(choices)
+
+
+def format_fallback(damage: str, snapshot_id: str, time: str) -> str:
+    """Return the error of a restore that the user can repeat with an older snapshot."""
+    return f"{damage}; the newest intact backup is snapshot {snapshot_id} of {time}"
+
+
+def parse_fallback(message: str) -> str:
+    """Return the ID of the snapshot that a restore task's error offers, or an empty string."""
+    found = _FALLBACK.search(message)
+    return found[1] if found else ""

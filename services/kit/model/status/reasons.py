@@ -44,6 +44,8 @@ class ReasonCode(StrEnum):
     """The network ``subject`` has no free address."""
     VOLUME_IN_USE = "volume-in-use"
     """The task waits for exclusive access to the volume ``subject``. ``remedy`` ends the wait."""
+    CONNECTIONS_OPEN = "connections-open"
+    """The task waits, because its node can't block its connections in a rehearsal."""
     HOST_VOLUME_DENIED = "host-volume-denied"
     """The volume ``subject`` is a host volume on the task's node, and an operator chose it."""
     DIRECTORY_MISSING = "directory-missing"

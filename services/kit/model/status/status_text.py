@@ -27,6 +27,7 @@ ERROR_FORMATS = {
     ReasonCode.IMAGE_UNAVAILABLE: "cannot pull image {subject}: {detail}",
     ReasonCode.NO_SUITABLE_NODE: "no suitable node ({detail})",
     ReasonCode.VOLUME_IN_USE: "waiting for exclusive access to volume {subject}: {detail}; to fix: {remedy}",
+    ReasonCode.CONNECTIONS_OPEN: "the node cannot block the task's connections in this rehearsal: {detail}",
     ReasonCode.HOST_VOLUME_DENIED: "volume {subject} gives access to the host, and an operator has changed the service",
     ReasonCode.DIRECTORY_MISSING: "this node lacks the data that the service had in {detail} on node {subject}",
     ReasonCode.DIRECTORY_LOST: "bind source {detail} is missing or was replaced: its disk may not be mounted",

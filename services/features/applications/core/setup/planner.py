@@ -10,7 +10,6 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
-from swarmbus.features.applications.core.derived_values import HOSTS_WITH_PORT, Derivation
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.databases import names_sqlite_file, plan_databases
 from swarmbus.features.applications.core.setup.model import (
@@ -27,6 +26,7 @@ from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, W
 from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT
+from swarmbus.kit.model.workloads.derivations import HOSTS_WITH_PORT, Derivation
 
 FERNET: Final = "fernet"
 VARIABLES_MAX: Final = 100
