@@ -30,8 +30,17 @@ from swarmbus.kit.messages.volumes import KeepVolumeRequest
 from swarmbus.kit.model.objects import EngineDescription, Extension, Resource, SavedVolume, Secret, Service, Task
 from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL
 from swarmbus.kit.model.security.users import User, UserRole
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Global, Mount, SecretSpec, TaskSpec
-from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.specs import (
+    Annotations,
+    ContainerSpec,
+    DriverConfig,
+    Global,
+    Mount,
+    NodeSpec,
+    SecretSpec,
+    TaskSpec,
+)
+from swarmbus.kit.model.states import MountType, Role, TaskState
 from swarmbus.kit.model.status.backup_messages import format_inconsistency
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.validate import find_service_errors
@@ -57,7 +66,8 @@ class Cluster(MemorySwarm):
     def __init__(self, mode: Mode | None = Mode.ENABLED) -> None:
         super().__init__(0)
         engine = EngineDescription(name="fake", plugins=tuple(NodeCapability))
-        self.add_node("n1", description=replace(a_node("n1").description, engine=engine))
+        description = replace(a_node("n1").description, engine=engine)
+        self.add_node("n1", description=description, role=Role.MANAGER, spec=NodeSpec(desired_role=Role.MANAGER))
         self.create_service(with_volume())
         self.write(create(Extension(id="kind", spec=records.RECOVERY_KIND_SPEC)))
         for name, value in VALUES.items():

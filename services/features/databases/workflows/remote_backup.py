@@ -177,7 +177,7 @@ async def probe_destination(context: Context, database: Database, existing: Data
 async def apply_backups(context: Context, database: Database, lost: Sequence[Service] = ()) -> None:
     """Create, update, or remove the job that backs up a database's current instance. Idempotent.
 
-    For an operator, this only reports what isn't backed up. A database that expires gets no job, because the job would
+    For an operator, this does nothing, and the leader follows. A database that expires gets no job, because the job would
     keep its volume from being deleted. The job continues the history and the runtime of the ``lost`` cluster's jobs.
     """
     # The caller may have waited since it read the definition, and an outdated one would remove the right job.
@@ -185,11 +185,6 @@ async def apply_backups(context: Context, database: Database, lost: Sequence[Ser
     if database.is_preview or await is_expiring(context, database):
         return
     if not await context.is_admin():
-        if database.engine is Engine.VALKEY and database.remote_backup is None and not database.is_stopped:
-            report_warning(
-                context,
-                f"only an admin can schedule the backups of {database.name}, with `swarmctl db backup {database.name}`",
-            )
         return
     known = list_jobs(await context.client.services.list(), database.name)
     remote = database.remote_backup
@@ -210,10 +205,9 @@ async def apply_backups(context: Context, database: Database, lost: Sequence[Ser
 
 async def remove_backups(context: Context, name: str) -> None:
     """Remove the backup job of a database. Its snapshots remain."""
+    if not await context.is_admin():  # The leader removes the job.
+        return
     for job in list_jobs(await context.client.services.list(), name):
-        if not await context.is_admin():
-            report_warning(context, f"the backup job remains: ask an admin to run `swarmctl service rm {job.name}`")
-            continue
         await remove_service_if_exists(context.client, job)
         context.output.print_to_stderr(f"the backups of {name} in {get_job_settings(job.spec).to} are not deleted")
 

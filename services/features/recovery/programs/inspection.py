@@ -24,8 +24,7 @@ from msgspec.structs import replace
 from swarmbus.features.recovery.core import store_service as store
 from swarmbus.features.recovery.core.store_service import IMAGES, STATES
 from swarmbus.features.recovery.programs.images import ImageRepository
-from swarmbus.features.recovery.programs.repositories import CATALOG, list_snapshots
-from swarmbus.features.recovery.programs.s3_listing import list_objects
+from swarmbus.features.recovery.programs.repositories import CATALOG, list_objects, list_snapshots
 from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.programs.restic import ResticRepository
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError
@@ -77,7 +76,7 @@ class Inspection:
         """Return the snapshots of ``STATES`` or ``CATALOG``. If they are unchanged, this takes one request to S3."""
         with self._lock(STATES), self._open_for_check(name) if name == CATALOG else nullcontext() as catalog:
             repository = catalog or self._open(name, "cache")
-            objects = list_objects(repository.environment["RESTIC_REPOSITORY"], repository.environment).versions
+            objects = _list_if_possible(repository, f"{repository.directory_name}/")
             files, last = _digest_files(objects, ""), _read_result(repository)
             if not files or files != last.files:
                 last = replace(last, files=files, snapshots=list_snapshots(repository).snapshots, checked_at=0.0)
@@ -87,7 +86,7 @@ class Inspection:
     def verify(self, request: store.Verify) -> tuple[dict[str, str], tuple[Snapshot, ...]]:
         """Return the problem of each repository that has one, and the intact states. Raises a SwarmError in an outage."""
         states = self._open(STATES, "cache")
-        objects = list_objects(states.environment["RESTIC_REPOSITORY"].rpartition("/")[0], states.environment).versions
+        objects = _list_if_possible(states, "")
         results: dict[str, _Result] = {}
 
         def find_problem(name: str) -> str:
@@ -124,6 +123,13 @@ class Inspection:
         finally:
             for path in (*cache.glob("*/data"), *cache.glob("*/index")):
                 remove_path(path)
+
+
+def _list_if_possible(repository: ResticRepository, directory: str) -> dict[str, str] | None:
+    try:
+        return list_objects(repository, directory)
+    except OSError:  # restic then explains the failure.
+        return None
 
 
 def _judge_newest(result: _Result, snapshot_id: str) -> str:

@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from swarmbus.features.recovery.programs.repositories import list_snapshots
-from swarmbus.features.recovery.programs.s3_listing import list_objects
+from swarmbus.features.recovery.programs.repositories import list_objects, list_snapshots
 from swarmbus.features.volume_backups.programs.restic import ResticRepository
 from swarmbus.kit.errors import PermissionDenied, SwarmError
 
@@ -44,11 +43,12 @@ def _name_permission(repository: ResticRepository, message: str) -> PermissionDe
     if not _DENIED.search(message) or _FAILED_LOGIN.search(message):
         return None
     # restic's first request is a HEAD, whose denial is the same for a wrong key, and for a key that can't list or read.
-    code = list_objects(repository.environment["RESTIC_REPOSITORY"], repository.environment).error_code
-    if code == "AccessDenied":
-        return _build_error(repository, "list", message)
-    if code not in {"", "NoSuchBucket"}:
-        return None
+    try:
+        list_objects(repository, f"{repository.directory_name}/")
+    except PermissionError as error:
+        return _build_error(repository, "list", message) if "AccessDenied" in str(error) else None
+    except OSError:
+        pass
     permission = next((name for name, pattern in _OPERATIONS.items() if pattern.search(message)), "")
     return _build_error(repository, permission, message) if permission else None
 

@@ -9,6 +9,7 @@ import subprocess
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +18,7 @@ import msgspec
 from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.programs.restic import ResticRepository
+from swarmbus.features.volume_backups.spec.destinations import S3Destination
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, PermissionDenied, Unavailable
 from swarmbus.kit.model.text import describe_program_failure
 from swarmbus.kit.model.value import Value
@@ -46,6 +48,21 @@ def list_snapshots(repository: ResticRepository) -> Listing:
             )
         case _:
             raise (FailedPrecondition if repository.name == CATALOG else DataLoss)(listing.message)
+
+
+def list_objects(repository: ResticRepository, directory: str) -> dict[str, str] | None:
+    """List a directory next to a repository with one request to S3, where restic takes five. Raises OSError.
+
+    Returns None for SFTP, and for credentials whose lookup takes more requests.
+    """
+    if not isinstance(repository.destination, S3Destination):
+        return None
+    from swarmbus.features.recovery.programs.s3_storage import S3Storage, has_keys  # noqa: PLC0415 - slow to load
+
+    if not has_keys(repository.environment):
+        return None
+    with closing(S3Storage(repository.destination, repository.environment)) as storage:
+        return storage.list_versions(directory)
 
 
 def open_for_writing(repository: ResticRepository) -> Listing:

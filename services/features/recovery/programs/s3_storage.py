@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 import re
 import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from io import BytesIO
+from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
-from urllib.request import getproxies_environment, proxy_bypass_environment  # type: ignore[attr-defined]
+from urllib.request import proxy_bypass_environment  # type: ignore[attr-defined]
 
 import urllib3
 from minio import Minio
@@ -19,25 +21,34 @@ from minio.credentials import providers
 from minio.error import InvalidResponseError, MinioException, S3Error, ServerError
 
 from swarmbus.features.volume_backups.spec.destinations import S3Destination, decode_path
+from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
-_TIMEOUT: Final = urllib3.Timeout(connect=10, read=120)
+_TIMEOUT: Final = urllib3.Timeout(connect=10, read=60)
 _CONNECTIONS: Final = 16
 _PART_BYTES: Final = 1 << 30
 """Larger than any file, so that an upload is one request."""
+_ROLE: Final = "RESTIC_AWS_ASSUME_ROLE_"
 _ERRORS: Final = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT, 507: errno.ENOSPC}
 
 
 class _Client(Minio):
+    region_file: Path
+    """Saves each process of the state store one request."""
+
     def _get_region(self, bucket_name: str | None = None) -> str:
-        """Like restic, don't need the permission to read a bucket's location. An error often names the region."""
+        if region := self._base_url.region or read_text_or_empty(self.region_file):
+            return region
         try:
-            return super()._get_region(bucket_name)
+            region = super()._get_region(bucket_name)
         except (S3Error, InvalidResponseError, ServerError) as error:
+            # Like restic, don't need the permission to read a bucket's location. An error often names the region.
             status, text = _describe_response(error)
             found = re.search(r"<Region>([\w-]+)<|x-amz-bucket-region': '([\w-]+)", text, re.IGNORECASE)
-            if bucket_name is None or not (found or status in {400, 403, 405, 501}):
+            if not (found or status in {400, 403, 405, 501}):
                 raise
-            return self._region_map.setdefault(bucket_name, found[1] or found[2] if found else "us-east-1")
+            region = found[1] or found[2] if found else "us-east-1"
+        write_atomic(self.region_file, region.encode())
+        return region
 
 
 def _describe_response(error: S3Error | InvalidResponseError | ServerError) -> tuple[int, str]:
@@ -48,19 +59,26 @@ def _describe_response(error: S3Error | InvalidResponseError | ServerError) -> t
 
 class S3Storage:
     def __init__(self, destination: S3Destination, environment: Mapping[str, str]) -> None:
-        os.environ.update(environment)  # The providers of credentials and OpenSSL read only that.
         server = urlsplit(destination.server)
         self._bucket, _, prefix = decode_path(destination).partition("/")
         self._prefix = f"{prefix}/" if prefix else ""
         with _translate_errors():
-            self._pool = _build_pool(server.scheme, server.netloc)
+            self._pool = _build_pool(server.scheme, server.netloc, environment)
             self._client = _Client(
                 server.netloc,
                 secure=server.scheme == "https",
                 region=environment.get("AWS_DEFAULT_REGION"),
                 http_client=self._pool,
-                credentials=_find_credentials(),
+                credentials=_find_credentials(environment),
             )
+        name = hashlib.sha256(f"{server.netloc}/{self._bucket}".encode()).hexdigest()[:32]
+        self._client.region_file = Path(environment["RESTIC_CACHE_DIR"], f"{name}.region")
+
+    def list_versions(self, directory: str) -> dict[str, str]:
+        """Return the size, time, and ETag of each file by its path below a directory, which is empty or ends with a slash."""
+        with _translate_errors():
+            found = self._client.list_objects(self._bucket, prefix := self._prefix + directory, recursive=True)
+            return {str(x.object_name).removeprefix(prefix): f"{x.size} {x.last_modified} {x.etag}" for x in found}
 
     def list_files(self, directory: str) -> dict[str, int]:
         with _translate_errors():
@@ -89,33 +107,48 @@ class S3Storage:
         self._pool.clear()
 
 
-def _build_pool(scheme: str, host: str) -> urllib3.PoolManager:
+def _build_pool(scheme: str, host: str, environment: Mapping[str, str]) -> urllib3.PoolManager:
     context = ssl.create_default_context()
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # restic accepts the certificates that many guides generate.
-    for path in filter(None, os.environ.get("RESTIC_CACERT", "").split(",")):
+    for path in filter(None, (environment.get("SSL_CERT_FILE"), *environment.get("RESTIC_CACERT", "").split(","))):
         context.load_verify_locations(path)
-    if path := os.environ.get("RESTIC_TLS_CLIENT_CERT", ""):
+    if path := environment.get("RESTIC_TLS_CLIENT_CERT"):
         context.load_cert_chain(path)
-    # restic retries, but not at once, as a connection needs that the server has closed.
+    # restic also retries, but only after a delay, which a connection that the server has closed doesn't need.
     options = {"timeout": _TIMEOUT, "maxsize": _CONNECTIONS, "ssl_context": context, "retries": urllib3.Retry(1)}
-    proxy = getproxies_environment().get(scheme)
-    if proxy and not proxy_bypass_environment(host) and not host.startswith(("127.", "localhost")):
+    proxies = {
+        name.lower().removesuffix("_proxy"): value
+        for name, value in environment.items()
+        if name.lower().endswith("_proxy")
+    }
+    if (proxy := proxies.get(scheme)) and not (
+        proxy_bypass_environment(host, proxies) or host.startswith(("127.", "localhost"))
+    ):
         login = urllib3.make_headers(proxy_basic_auth=urllib3.util.parse_url(proxy).auth)
         return urllib3.ProxyManager(proxy, proxy_headers=login, **options)  # type: ignore[arg-type]
     return urllib3.PoolManager(**options)  # type: ignore[arg-type]
 
 
-def _find_credentials() -> providers.Provider:
-    own = providers.ChainedProvider(
-        [
-            providers.EnvAWSProvider(),
-            providers.EnvMinioProvider(),
-            providers.AWSConfigProvider(),
-            providers.IamAwsProvider(),
-        ]
-    )
-    role = {name.removeprefix("RESTIC_AWS_ASSUME_ROLE_"): value for name, value in os.environ.items()}
-    if "RESTIC_AWS_ASSUME_ROLE_ARN" not in os.environ:
+def has_keys(environment: Mapping[str, str]) -> bool:
+    return bool(environment.get("AWS_ACCESS_KEY_ID") and environment.get("AWS_SECRET_ACCESS_KEY"))
+
+
+def _find_credentials(environment: Mapping[str, str]) -> providers.Provider:
+    own: providers.Provider
+    if has_keys(environment):
+        keys = (environment["AWS_ACCESS_KEY_ID"], environment["AWS_SECRET_ACCESS_KEY"])
+        own = providers.StaticProvider(*keys, environment.get("AWS_SESSION_TOKEN"))
+    else:
+        os.environ.update(environment)  # These providers read only that.
+        kinds = (
+            providers.EnvAWSProvider,
+            providers.EnvMinioProvider,
+            providers.AWSConfigProvider,
+            providers.IamAwsProvider,
+        )
+        own = providers.ChainedProvider([each() for each in kinds])
+    role = {name.removeprefix(_ROLE): value for name, value in environment.items() if name.startswith(_ROLE)}
+    if "ARN" not in role:
         return own
     return providers.AssumeRoleProvider(
         sts_endpoint=role.get("STS_ENDPOINT", "https://sts.amazonaws.com"),
