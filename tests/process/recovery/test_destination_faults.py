@@ -89,7 +89,7 @@ def read_current_times(node: SwarmNode) -> dict[str, float]:
     print(done.returncode, *((each["name"], each["as_of"], each["problem"]) for each in items), flush=True)  # noqa: T201
     if done.returncode or any(each["problem"] or not each["as_of"] for each in items):
         return {}
-    return {each["name"]: datetime.fromisoformat(each["as_of"]).timestamp() for each in items}
+    return {each["name"]: each["as_of"] for each in items}
 
 
 def check_recovery(shop: Shop, destination: Destination, name: str, times: dict[str, float]) -> None:

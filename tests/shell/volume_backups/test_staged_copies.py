@@ -47,7 +47,8 @@ def test_record_that_is_rewritten_after_it_was_appended_is_noticed(tmp_path: Pat
     script = """import itertools, os, time
 queue, log = (os.open(each, os.O_WRONLY | os.O_CREAT) for each in ("queue", "log"))
 for at in itertools.count():
-    os.pwrite(queue, b"P", at); time.sleep(0.001); os.write(log, b"x"); os.pwrite(queue, b"D", at)"""
+    os.pwrite(queue, b"P", at); time.sleep(0.001)  # sleep: the record is pending
+    os.write(log, b"x"); os.pwrite(queue, b"D", at)"""
     with subprocess.Popen((sys.executable, "-c", script), cwd=volume) as writer, ExitStack() as stack:
         stack.callback(writer.kill)
         wait_until((volume / "log").exists, "the writer has started")

@@ -106,4 +106,4 @@ if __name__ == "__main__":
     for step, _ in enumerate(WRITERS[sys.argv[1]](top)):
         if not step:
             (top / READY).touch()
-        time.sleep(float(sys.argv[3]) if sys.argv[3:] else 0.0)
+        time.sleep(float(sys.argv[3]) if sys.argv[3:] else 0.0)  # sleep: the pace of the writer

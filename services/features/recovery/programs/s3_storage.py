@@ -20,7 +20,8 @@ from minio import Minio
 from minio.credentials import providers
 from minio.error import InvalidResponseError, MinioException, S3Error, ServerError
 
-from swarmbus.features.volume_backups.spec.destinations import S3Destination, decode_path
+from swarmbus.features.volume_backups.programs.restic import decode_path
+from swarmbus.features.volume_backups.spec.destinations import S3Destination
 from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic
 
 _TIMEOUT: Final = urllib3.Timeout(connect=10, read=60)
@@ -112,8 +113,8 @@ def _build_pool(scheme: str, host: str, environment: Mapping[str, str]) -> urlli
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # restic accepts the certificates that many guides generate.
     for path in filter(None, (environment.get("SSL_CERT_FILE"), *environment.get("RESTIC_CACERT", "").split(","))):
         context.load_verify_locations(path)
-    if path := environment.get("RESTIC_TLS_CLIENT_CERT"):
-        context.load_cert_chain(path)
+    if certificate := environment.get("RESTIC_TLS_CLIENT_CERT"):
+        context.load_cert_chain(certificate)
     # restic also retries, but only after a delay, which a connection that the server has closed doesn't need.
     options = {"timeout": _TIMEOUT, "maxsize": _CONNECTIONS, "ssl_context": context, "retries": urllib3.Retry(1)}
     proxies = {

@@ -34,6 +34,8 @@ from typing import IO, Final
 import msgspec
 from msgspec import Struct
 
+import posixpath
+from urllib.parse import unquote
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core.branches import (
     TOKEN_LENGTH,
@@ -600,6 +602,11 @@ def group_snapshots(listed: Sequence[Snapshot], name: str, *, is_partial: bool) 
         is_partial=is_partial,
         prune_markers=tuple(each for tag, each in markers if tag == _PRUNING),
     )
+
+
+def decode_path(destination: SftpDestination | S3Destination) -> str:
+    """Return the directory that restic reads from the URL of ``format_restic_repository``."""
+    return re.sub("^//", "/", posixpath.normpath(unquote(destination.path)))
 
 
 def name_directory(data_key: str, name: str) -> str:

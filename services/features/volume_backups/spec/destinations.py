@@ -147,11 +147,6 @@ def format_restic_repository(destination: SftpDestination | S3Destination, name:
     return f"sftp://{login}:{destination.port}/{destination.path}/{name}"
 
 
-def decode_path(destination: SftpDestination | S3Destination) -> str:
-    """Return the directory that restic reads from the URL of ``format_restic_repository``."""
-    return re.sub("^//", "/", posixpath.normpath(unquote(destination.path)))
-
-
 KEEP_ALL: Final = "all"
 _LAST_DAY: Final = "--keep-within=1d"
 _KEEP: Final = re.compile(r"(\d+)(h|d|w|m|y)?")

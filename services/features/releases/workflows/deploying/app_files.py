@@ -29,7 +29,7 @@ from swarmbus.kit.model.workloads.persistent_paths import format_directory_name,
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_visible_volumes
-from swarmbus.operations.one_off_spec import build_one_off_spec
+from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.operations.one_off_tasks import open_one_off_task
 
 _IDLE_CHECK_S: Final = 120.0
