@@ -39,7 +39,8 @@ def add_file(directory: Path, number: int) -> None:
 def write_sqlite(journal_mode: str, directory: Path) -> Iterator[None]:
     """The balances total 0. Each transfer has a receipt, a file that is written just before it."""
     (receipts := directory / "receipts").mkdir(exist_ok=True)
-    database = sqlite3.connect(directory / "bank.db", timeout=30, isolation_level=None)
+    database = sqlite3.connect(directory / "bank.db", isolation_level=None)
+    database.execute("pragma busy_timeout = 30000")
     database.executescript(f"""pragma journal_mode = {journal_mode}; pragma wal_autocheckpoint = 50; begin;
         create table if not exists transfers (id integer primary key, at);
         create table if not exists accounts (id integer primary key, balance, filler);

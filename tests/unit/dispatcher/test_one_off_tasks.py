@@ -32,8 +32,8 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expires_with_stack, expiry_label_value
 from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
+from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expires_with_stack, expiry_label_value
 from tests.support.simulated.convergence import MemorySwarm
 
 RUN = "shop_run-1"

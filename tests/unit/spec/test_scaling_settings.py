@@ -28,9 +28,9 @@ from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.syntax import scaling_syntax as syntax
 from swarmbus.kit.model.syntax.flatten import to_json_value
 from swarmbus.kit.model.validation.validate import find_service_errors
+from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
 from swarmbus.operations.context import CallbackReporter, Context
-from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.operations.scaling import build_no_task_error
 from swarmbus.spec.flags.service import apply_update_flags, build_spec_from_create_flags
 from swarmbus.spec.scaling_warnings import find_scaling_warnings

@@ -26,10 +26,10 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
+from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
 from swarmbus.kit.state.transaction import Action, StoredObjectChange
-from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 
 
 def put_objects(state: StoreState, objects: Iterable[Object]) -> None:

@@ -24,11 +24,11 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
-from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.operations.one_off_tasks import open_one_off_task
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import add_variables, fetch_variables

@@ -19,14 +19,18 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from swarmbus.features.volume_backups.programs.restic import decode_path
 from swarmbus.addons.loopback_server import LoopbackServer, RangeRequestHandler
 from swarmbus.features.recovery.core.store_service import GRANTS_FILE, Grant
 from swarmbus.features.recovery.programs.guarded_repository import GuardedRepository, Storage
 from swarmbus.features.recovery.records import derive_node_token
 from swarmbus.features.volume_backups.programs import restic_rest_server as rest
 from swarmbus.features.volume_backups.programs.cluster_login import LOG_IN, PRUNE
-from swarmbus.features.volume_backups.programs.restic import CLUSTER_MAINTENANCE_SIZE, ResticRepository, name_directory
+from swarmbus.features.volume_backups.programs.restic import (
+    CLUSTER_MAINTENANCE_SIZE,
+    ResticRepository,
+    decode_path,
+    name_directory,
+)
 from swarmbus.features.volume_backups.records import RECOVERY_KEY
 from swarmbus.features.volume_backups.spec.destinations import Destination, S3Destination, SftpDestination
 from swarmbus.kit.errors import SwarmError

@@ -20,6 +20,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
+import posixpath
 import re
 import shlex
 import socket
@@ -30,12 +31,11 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Final
+from urllib.parse import unquote
 
 import msgspec
 from msgspec import Struct
 
-import posixpath
-from urllib.parse import unquote
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core.branches import (
     TOKEN_LENGTH,

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import posixpath
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final
-from urllib.parse import unquote
 
 from msgspec.structs import replace
 

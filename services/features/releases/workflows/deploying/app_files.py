@@ -25,11 +25,11 @@ from swarmbus.kit.model.storage.local_volumes import is_app_directory
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.workloads.persistent_paths import format_directory_name, needs_directory
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_visible_volumes
-from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.operations.one_off_tasks import open_one_off_task
 
 _IDLE_CHECK_S: Final = 120.0
