@@ -76,9 +76,10 @@ class Destination:
         yield
         ballast.unlink()
 
-    def copy(self, target: Path) -> None:
+    def copy(self, name: str) -> Path:
+        """Return a copy of the destination, which the running cluster can't repair."""
         with self.disconnect():
-            shutil.copytree(self._directory / "s3", target / "s3")
+            return shutil.copytree(self._directory / "s3", self._directory.with_name(name) / "s3").parent
 
 
 def read_current_times(node: SwarmNode) -> dict[str, float]:
@@ -91,10 +92,8 @@ def read_current_times(node: SwarmNode) -> dict[str, float]:
     return {each["name"]: each["as_of"] for each in items}
 
 
-def check_recovery(shop: Shop, destination: Destination, name: str, times: dict[str, float]) -> None:
-    """Recover from a copy of the destination, which the running cluster can't repair, and doesn't notice."""
-    destination.copy(directory := shop.directory / f"{name}-destination")
-    with run_minio(directory, f"127.0.0.1:{free_port()}") as url, shop.start_node(name) as node:
+def check_recovery(shop: Shop, directory: Path, times: dict[str, float]) -> None:
+    with run_minio(directory, f"127.0.0.1:{free_port()}") as url, shop.start_node(f"{directory.name}-node") as node:
         write_kit(directory / "kit", replace(read_kit(shop.kit), to=url))
         run(node, "backup", "recover", str(directory / "kit"))
         for kind in times.keys() - {"cluster"}:
@@ -105,6 +104,7 @@ def check_recovery(shop: Shop, destination: Destination, name: str, times: dict[
 def test_current_backup_is_consistent_and_recoverable(tmp_path: Path) -> None:
     chance, shop = random.Random(SEED), Shop(tmp_path)
     kinds = (f"sqlite-{chance.choice(('wal', 'delete'))}", POSTGRESQL, chance.choice(("added", "logs", "pages")))
+    claims: dict[Path, dict[str, float]] = {}
     with ExitStack() as stack:
         destination, node = Destination(tmp_path / "disk", stack, chance), stack.enter_context(shop.start_node("n1"))
         for name, value in CREDENTIALS.items():
@@ -123,7 +123,9 @@ def test_current_backup_is_consistent_and_recoverable(tmp_path: Path) -> None:
                     run_swarmctl("-s", node.control_socket, "volume", "backup", kinds[0], timeout_s=scaled(300))
                 if times := read_current_times(node):
                     assert fault != destination.disconnect, "nothing can be recovered now"
-                    check_recovery(shop, destination, f"during-{fault.__name__}", times)
+                    claims[destination.copy(f"during-{fault.__name__}")] = times
             times = wait_until(lambda: read_current_times(node), "the backups are current again", 400)
             assert times.keys() == {"cluster", *kinds}
-            check_recovery(shop, destination, f"after-{fault.__name__}", times)
+            claims[destination.copy(f"after-{fault.__name__}")] = times
+    for directory, times in claims.items():
+        check_recovery(shop, directory, times)

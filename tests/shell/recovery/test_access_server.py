@@ -7,14 +7,15 @@ import shutil
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 from unittest.mock import patch
 
 import msgspec
 import pytest
 
-from swarmbus.features.recovery.core.store_service import GRANTS_FILE, Grant
+from swarmbus.features.recovery.core.store_service import GRANTS_FILE, Grant, Verify
+from swarmbus.features.recovery.programs import inspection
 from swarmbus.features.recovery.programs.access_server import AccessServer
 from swarmbus.features.recovery.records import derive_node_token
 from swarmbus.features.volume_backups.core.listings import ListingFailure
@@ -139,3 +140,31 @@ def test_worker_reads_only_its_repository_and_deletes_no_backup(cluster: Cluster
         cluster.save(b"more")
     cluster.grant()
     assert own.read_listing().failure is ListingFailure.REJECTED_CREDENTIALS
+
+
+@pytest.mark.parametrize("cluster", ["sftp"], indirect=True)
+def test_verification_clears_all_damage_before_it_passes(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def verify(saved: str) -> dict[str, str]:
+        checker = inspection.Inspection(lambda name, _: open_directly(name), lambda _: nullcontext())
+        return checker.verify(Verify(to="", snapshots={"data": saved}))[0]
+
+    def open_directly(name: str) -> ResticRepository:
+        shutil.rmtree(cluster.directory / "cache", ignore_errors=True)
+        return cluster.server.open_directly(cluster.to, name)
+
+    monkeypatch.chdir(cluster.directory)
+    first = cluster.save(b"old")
+    saved = cluster.save(content := os.urandom(5000))
+    top = cluster.directory / "s3/shop"
+    next(top.glob(f"**/snapshots/{first}*")).write_bytes(b"damaged" * 9)
+    assert not verify(saved)
+    assert not open_directly("data").read_listing().is_partial, "that would stop a recovery"
+
+    pack = max(top.glob("**/data/*/*"), key=lambda each: each.stat().st_size)
+    pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
+    next(Path().glob("*.inspection")).unlink()
+    assert verify(saved)
+    saved = cluster.save(content)
+    with patch.object(ResticRepository, "attempt", autospec=True, side_effect=ResticRepository.attempt) as attempt:
+        assert not verify(saved)
+    assert "--read-data" in attempt.call_args_list[0].args, "a sample can miss more damage"

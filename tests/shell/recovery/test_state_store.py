@@ -120,6 +120,21 @@ def test_lost_state_is_uploaded_again(cluster: Cluster, lost: str) -> None:
     assert (loaded.at, loaded.warnings) == (cluster.status.state.as_of, ())
 
 
+def test_storage_that_fails_to_read_loses_no_state(cluster: Cluster) -> None:
+    cluster.inspect_after(0)
+    states = set(cluster.bucket.glob("*/*/snapshots/*"))
+    program = cluster.bucket.with_name("bin") / "restic"
+    outage = """[ "$1" = check ] && { echo "repository contains errors" >&2; exit 1; }
+[ "$1 $2" = "repair snapshots" ] && { echo "Load(<data/0123456789>, 0, 0) failed: does not exist" >&2; exit 0; }
+exec /"""
+    program.write_text(program.read_text().replace("\nexec /", f"\n{outage}"))
+    for each in Path().glob("*.inspection"):
+        each.unlink()
+    cluster.inspect_after(30, is_requested=True)
+    assert (cluster.status.losses, set(cluster.bucket.glob("*/*/snapshots/*"))) == ({}, states)
+    assert "Load(" in cluster.status.verification.error
+
+
 def test_images_are_read_once_and_kept_while_state_needs_them(cluster: Cluster) -> None:
     base = Random(1).randbytes(300_000)
     first, corrupt, second = cluster.push(b"1", base), cluster.push(b"2", b"layer"), cluster.push(b"3", base, b"new")

@@ -293,3 +293,14 @@ def test_requested_check_does_not_wait_for_retry() -> None:
         cluster.failing = failing
         cluster.inspect_after(1, is_requested=True)
         assert (cluster.status.checked_at, bool(cluster.status.poll.error)) == (cluster.time, bool(failing))
+
+
+def test_old_trial_does_not_hide_data_that_production_wrote_since() -> None:
+    def build(name: str, last_day: int, **fields) -> SavedCluster:
+        at = last_day * 86400.0
+        return SavedCluster(id=name, states=(StateVersion(snapshot_id="s", at=at),), data_at=at, **fields)
+
+    trial = build("trial", 40, started_at=86400.0, forked_at=86400.0, predecessors=("production",))
+    assert select_cluster([build("production", 1, started_at=0.0), trial], at=None) is trial
+    with pytest.raises(FailedPrecondition, match="--cluster"):
+        select_cluster([build("production", 30, started_at=0.0), trial], at=None)

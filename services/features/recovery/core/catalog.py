@@ -127,7 +127,9 @@ def select_cluster(clusters: Sequence[SavedCluster], *, at: float | None, cluste
     until = newest.active_at if at is None else min(at, newest.active_at)
     since = max(min(newest.started_at, newest.forked_at), until - INACTIVE_S)
     for other in started:
-        if other is not newest and other.active_at > since:
+        # Data that the newest cluster lacks needs a choice, however old it is.
+        has_other_data = min(other.data_at, until) > newest.forked_at
+        if other is not newest and (has_other_data or other.active_at > since):
             raise _build_choice_error("several clusters have written to the destination at the same time", started)
     if not newest.states:
         raise _build_choice_error(f"the state of the newest cluster, {newest.id}, is missing", started)

@@ -21,18 +21,18 @@ import msgspec
 
 from swarmbus.addons.loopback_server import LoopbackServer, RangeRequestHandler
 from swarmbus.features.recovery.core.store_service import GRANTS_FILE, Grant
-from swarmbus.features.recovery.programs.guarded_repository import GuardedRepository, Storage
+from swarmbus.features.recovery.programs.guarded_repository import GuardedRepository
+from swarmbus.features.recovery.programs.storages import Storage, open_storage
 from swarmbus.features.recovery.records import derive_node_token
 from swarmbus.features.volume_backups.programs import restic_rest_server as rest
 from swarmbus.features.volume_backups.programs.cluster_login import LOG_IN, PRUNE
 from swarmbus.features.volume_backups.programs.restic import (
     CLUSTER_MAINTENANCE_SIZE,
     ResticRepository,
-    decode_path,
     name_directory,
 )
 from swarmbus.features.volume_backups.records import RECOVERY_KEY
-from swarmbus.features.volume_backups.spec.destinations import Destination, S3Destination, SftpDestination
+from swarmbus.features.volume_backups.spec.destinations import Destination
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.storage.volume_copies import CACHE
 from swarmbus.kit.runtime.clock import SystemClock
@@ -41,7 +41,7 @@ FILE_BYTES_MAX: Final = 160 << 20
 """restic's largest pack size, and a margin."""
 _SMALL_BYTES: Final = 1 << 20
 _TRANSFERS_MAX: Final = 4
-"""The number of large files that the server has in memory for each node. Three nodes can transfer that many at once."""
+"""The number of large files that the server has in memory for each node. Three nodes can transfer that many concurrently."""
 _RANGE: Final = re.compile(r"bytes=(\d{1,20})-(\d{0,20})")
 _STATUS_BY_ERROR: Final = {**rest.STATUS_BY_ERROR, errno.ENOENT: HTTPStatus.NOT_FOUND}
 
@@ -88,7 +88,7 @@ class AccessServer(LoopbackServer):
     def open_directly(self, where: str, name: str) -> ResticRepository:
         return ResticRepository(name, where, None, self._environment)
 
-    def forget_location(self, where: str, name: str) -> None:
+    def expire_location(self, where: str, name: str) -> None:
         self._located.pop((where, name), None)
 
     def get_repository(self, where: str, name: str) -> GuardedRepository:
@@ -98,22 +98,10 @@ class AccessServer(LoopbackServer):
                 return found
             direct = self.open_directly(where, name)
             if (key := direct.destination) not in self._storages:
-                self._storages[key] = _open_storage(direct), direct
+                self._storages[key] = open_storage(direct), direct
             new = GuardedRepository(self._storages[key][0], direct.directory_name, name, self.data_key)
             found = self._located[where, name] = self._repositories.setdefault((key, name), new)
             return found
-
-
-def _open_storage(direct: ResticRepository) -> Storage:
-    """Load only the library that the destination needs."""
-    if isinstance(direct.destination, SftpDestination):
-        from swarmbus.features.recovery.programs.sftp_storage import SftpStorage  # noqa: PLC0415
-
-        return SftpStorage(decode_path(direct.destination), direct.build_ssh_command(), direct.environment)
-    from swarmbus.features.recovery.programs.s3_storage import S3Storage  # noqa: PLC0415
-
-    assert isinstance(direct.destination, S3Destination), "a cluster's backups aren't on one of its nodes"
-    return S3Storage(direct.destination, direct.environment)
 
 
 class _Handler(RangeRequestHandler):
@@ -129,7 +117,7 @@ class _Handler(RangeRequestHandler):
         elif not (size.isascii() and size.isdigit()) or int(size) > FILE_BYTES_MAX:
             self._reject(HTTPStatus.FORBIDDEN, "the file is too large")
         elif self.path == LOG_IN:
-            self.server.forget_location(login.where, login.name)
+            self.server.expire_location(login.where, login.name)
             self.reply(HTTPStatus.OK, name_directory(self.server.data_key, login.name).encode())
         elif self.command not in {"GET", "HEAD"} and not login.grant.can_append:
             self._reject(HTTPStatus.FORBIDDEN, "this node may only read the repository")

@@ -18,9 +18,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 from swarmbus.features.recovery.programs.restic_files import Key, decode_snapshot, unwrap_key, wrap_key
+from swarmbus.features.recovery.programs.storages import Storage
 from swarmbus.features.volume_backups.core.branches import Snapshot, group_branches
 from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
 from swarmbus.features.volume_backups.programs.restic import SnapshotListing, group_snapshots
@@ -30,23 +31,6 @@ _ID_LENGTH: Final = 64
 CLOCK_SKEW_MAX_S: Final = 3600.0
 BACKDATING_MAX_S: Final = 86400.0
 """How much older than the newest backup a new one can be. Its time is the start of its upload."""
-
-
-class Storage(Protocol):
-    """The files below one cluster's directory at the destination. Every method raises OSError."""
-
-    def list_files(self, directory: str) -> dict[str, int]:
-        """Return the size of each file in a directory and its subdirectories, by name."""
-
-    def measure(self, path: str) -> int: ...
-
-    def read(self, path: str, start: int = 0, length: int = 0) -> bytes: ...
-
-    def write(self, path: str, content: bytes) -> None: ...
-
-    def delete(self, path: str) -> None: ...
-
-    def close(self) -> None: ...
 
 
 class GuardedRepository:
@@ -101,7 +85,7 @@ class GuardedRepository:
                     self._storage.delete(self._locate(kind, name))
                     return
         if kind != "locks":
-            raise OSError(errno.EPERM, "a backup job can delete only what its retention policy expires")
+            raise OSError(errno.EPERM, "a backup job can delete only the snapshots that its retention policy expires")
         self._storage.delete(self._locate(kind, name))
 
     def _locate(self, kind: str, name: str) -> str:

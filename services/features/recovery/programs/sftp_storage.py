@@ -21,7 +21,7 @@ from swarmbus.kit.runtime.clock import SystemClock
 
 _SESSIONS_MAX: Final = 6
 """By default, OpenSSH allows ten on a connection, and the leader's requests need some."""
-_PIECE_BYTES: Final = 32 << 10
+_CHUNK_BYTES: Final = 32 << 10
 _TIMEOUT_S: Final = 120.0
 _LOGIN_PAUSE_S: Final = 10.0
 """A firewall that limits the rate of logins also counts those that it rejects."""
@@ -81,8 +81,8 @@ class SftpStorage:
                 size = file.stat().st_size or 0
                 end = min(start + length, size) if length else size
                 # paramiko needs quadratic time to assemble one large range.
-                pieces = [(each, min(_PIECE_BYTES, end - each)) for each in range(start, end, _PIECE_BYTES)]
-                return b"".join(file.readv(pieces)) if pieces else b""
+                chunks = [(each, min(_CHUNK_BYTES, end - each)) for each in range(start, end, _CHUNK_BYTES)]
+                return b"".join(file.readv(chunks)) if chunks else b""
 
         return self._run(read_range, path)
 
@@ -136,7 +136,7 @@ class SftpStorage:
     def _take_session(self) -> SFTPClient:
         with self._login_lock:
             while self._idle:
-                if not (session := self._idle.pop()).sock.recv_ready():  # Otherwise, the connection has ended.
+                if not (session := self._idle.pop()).sock.recv_ready():  # Otherwise, the connection is closed.
                     return session
                 session.close()
             if _CLOCK.monotonic() < self._failure[0]:

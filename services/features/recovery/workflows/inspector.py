@@ -32,6 +32,7 @@ from swarmbus.features.recovery.workflows.uploader import (
 )
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.view import StoreView
 from swarmbus.operations.context import Context
@@ -40,7 +41,8 @@ POLL_INTERVAL_S: Final = 285.0
 CATALOG_INTERVAL_S: Final = 850.0
 """Every third poll includes the catalog, which takes a second request."""
 _POLL_TIMEOUT_S: Final = 240.0
-_VERIFY_TIMEOUT_S: Final = 3600.0
+_VERIFY_TIMEOUT_S: Final = 86400.0
+"""After damage, a verification reads all data."""
 _POLL, _VERIFICATION = "swarmbus:poll", "swarmbus:verification"
 
 
@@ -66,9 +68,11 @@ class Inspector:
         is_requested = evidence.is_check_requested(self._uploader.status, requested_at, started_at)
         if is_requested:
             self._retries, self._catalog_read_at = Retries(self._context.clock), 0.0
-        await self._poll_if_due()
-        if not self._uploader.status.poll.error and self._retries.is_due(_VERIFICATION):
-            await self._verify_if_due(is_requested=is_requested)
+        # Until it is on an upgraded manager, the state store may not know these requests.
+        if self._destination.access or not any(map(is_outdated, self._get_view().nodes.values())):
+            await self._poll_if_due()
+            if not self._uploader.status.poll.error and self._retries.is_due(_VERIFICATION):
+                await self._verify_if_due(is_requested=is_requested)
         if is_requested:
             await self._uploader.update(checked_at=started_at)
 

@@ -292,7 +292,7 @@ class ResticRepository:
         return hashlib.sha256(msgspec.json.encode((values, self.own_tag, self._extra_tags))).hexdigest()
 
     def build_ssh_command(self, *options: str) -> tuple[str, ...]:
-        """Return a command that speaks SFTP with the destination."""
+        """Return a command that opens an SFTP session at the destination."""
         return ("ssh", *options, *self._ssh_arguments)
 
     def _build_command(self, arguments: Sequence[str], *ssh_options: str) -> tuple[str, ...]:
@@ -406,13 +406,15 @@ class ResticRepository:
         process = self._run_until_exit_or_stall(*_LIST, "--no-lock", is_urgent=True)
         listing = SnapshotListing([], [], [], is_partial=False)
         if process.code and process.is_repository_missing:
-            if self.was_opened and not self.is_requested:
+            if self.was_opened and not (self.is_requested or self.environment.get(records.LOST_SNAPSHOT)):
                 step = "enable the backups again" if self._request else f"remove {self._seen} on the volume's node"
                 raise Unavailable(
                     f"the repository of {self.name} is missing from {self._where}: check that its disk is mounted, or"
                     f" {step} to start a new repository"
                 )
             process = self._run_until_exit_or_stall("init", "-q", is_urgent=True)
+            if process.code and any("already contains" in each for each in process.errors):
+                raise FailedPrecondition(f"the repository has lost its configuration: {self.format_restart_remedy()}")
             if process.code:
                 raise self._classify_failure("init", process)
             print(f"created a new repository for {self.name}", flush=True)
@@ -429,6 +431,9 @@ class ResticRepository:
         if self.is_requested:
             write_atomic(self._request_file, self._request.encode())
         return listing
+
+    def format_restart_remedy(self) -> str:
+        return f"to start it again, rename directory {self.directory_name} at the destination"
 
     def _explain_failure_to_open(self, process: ResticProcess) -> Unavailable:
         hint = self._hint if process.is_repository_unreachable else ""
@@ -485,7 +490,7 @@ class ResticRepository:
     ) -> tuple[SavedVolume, list[str]]:
         """Store a snapshot tagged as pending, and return it with the files that couldn't be read; raises a SwarmError."""
         # Without a parent, --force rereads every file. If the last check found damage, no parent is reliable.
-        is_incremental = self.read_last_integrity_check().passed
+        is_incremental = self.is_cluster or self.read_last_integrity_check().passed
         base = ("--parent", parent) if parent and is_incremental else ("--force",)
         started_at, inode = SystemClock().wall(), directory.stat().st_ino
         started = f"{records.STARTED_TAG_PREFIX}{hook_started_at or started_at}"

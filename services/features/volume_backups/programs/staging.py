@@ -1,4 +1,4 @@
-"""Maintains the staged copy of a volume, which restic reads in place of the live files.
+"""Maintains the staged copy of a volume, which restic reads instead of the live files.
 
 The copy outlasts its job, so that the next run writes only the differences. The agent deletes it once it is unused.
 

@@ -36,7 +36,7 @@ async def describe_failed_release(context: Context, plan: ReleasePlan, status: R
     services = await list_stack_services(context, plan.stack)
     if not services or status.state is ReleaseState.SUPERSEDED:
         return []
-    # A release command has stopped the processes that share its data, and they start again by themselves.
+    # A release command has stopped the processes that share its data, and they start again automatically.
     failed = {each.service for each in status.errors}
     paused = [each for each in services if get_app_directory(each.spec.task) and each.name not in failed]
     listed = TaskList()
