@@ -10,6 +10,9 @@ import time
 from pathlib import Path
 
 from swarmbus.features.databases.records import Engine
+from swarmbus.features.recovery.kit_file import read_kit
+from swarmbus.features.recovery.records import derive_data_key
+from swarmbus.features.volume_backups.programs.restic import name_directory
 from tests.support.hosts.ports import free_port
 from tests.support.nodes.database_commands import Databases
 from tests.support.nodes.lost_cluster import MARKS, Shop, is_backed_up, run
@@ -65,3 +68,20 @@ def test_printed_commands_restore_newest_intact_backups(tmp_path: Path) -> None:
             choices = run(node, "db", "restore", "carts", *before, "--as", "copy", code=1).stderr
             follow_hint(node, *shlex.split(re.findall(r"`swarmctl ([^`]*)`", choices)[0]))
             assert db.read("connect", "copy", "get", "cart") == b"intact\n"
+
+
+def test_predecessor_supplies_backup_if_none_of_newest_cluster_is_intact(tmp_path: Path) -> None:
+    shop = Shop(tmp_path)
+    with run_minio(tmp_path, f"127.0.0.1:{free_port()}") as bucket:
+        with shop.start_node("first") as node:
+            shop.create(node, bucket)
+        intact = list_packs(shop)
+        with shop.start_node("second") as node:
+            run(node, "backup", "recover", shop.kit)
+            wait_until(lambda: is_backed_up(node), lambda: node.swarmctl("backup", "status"), 90)
+        directory = name_directory(derive_data_key(read_kit(shop.kit).master_key), "shop_data.node")
+        for pack in (each for each in list_packs(shop) - intact if directory in each.parts):
+            shutil.rmtree(pack)
+        with shop.start_node("third") as node:
+            assert "recovered cluster" in follow_hint(node, "backup", "recover", shop.kit)
+            assert shop.visit() == "hello migrated order1"

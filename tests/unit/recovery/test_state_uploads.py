@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import service_spec
+from swarmbus.features.recovery.core import evidence
 from swarmbus.features.recovery.core import store_service as store
 from swarmbus.features.recovery.core.catalog import (
     CatalogEntry,
@@ -18,6 +19,7 @@ from swarmbus.features.recovery.core.catalog import (
     select_cluster,
     sign_record,
 )
+from swarmbus.features.recovery.records import Status, UploadStatus
 from swarmbus.features.recovery.workflows import state_store, uploader
 from swarmbus.features.recovery.workflows.state_store import SavedState, list_clusters, load_state
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
@@ -304,3 +306,9 @@ def test_old_trial_does_not_hide_data_that_production_wrote_since() -> None:
     assert select_cluster([build("production", 1, started_at=0.0), trial], at=None) is trial
     with pytest.raises(FailedPrecondition, match="--cluster"):
         select_cluster([build("production", 30, started_at=0.0), trial], at=None)
+
+
+def test_loss_of_one_copy_causes_verification_of_all() -> None:
+    status = Status(verification=UploadStatus(as_of=5.0))
+    after = evidence.record_verification(status, status, {"data": evidence.Copy("a")}, {"data": "is missing"}, None)
+    assert not after.verification.as_of

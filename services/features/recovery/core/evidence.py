@@ -70,6 +70,8 @@ def record_verification(
     if full_at is not None:  # Any other loss is that of a removed job.
         losses = {name: each for name, each in losses.items() if name in {STATES, IMAGES}}
         status = replace(status, verification=UploadStatus(as_of=full_at))
+    elif problems.keys() - status.losses.keys():  # The cause of one loss may have deleted more.
+        status = replace(status, verification=UploadStatus())
     for name, copy in copies.items():
         if name in problems:
             losses[name] = Loss(snapshot_id=copy.snapshot_id, as_of=copy.as_of, problem=limit_text(problems[name]))

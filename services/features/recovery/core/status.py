@@ -146,6 +146,9 @@ def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[
         problem = f"these images are not backed up, because no node supplied them: {names}"
         images = replace(images, problem=problem, remedy=remedy, is_warning=True)
     found = [_apply_evidence(each, status) for each in (state, images, *list_coverage(view, now, settings.enabled_at))]
+    for index, each in enumerate(found):
+        if f"{each.kind} {each.name}" in settings.unrestored and not (each.as_of or each.problem):
+            found[index] = replace(each, problem=f"{each.kind} {each.name} has no data, because it was not recovered")
     if (shared := _find_shared_problem(status, now)) is not None:
         fields = {"problem": shared[0], "remedy": shared[1], "is_warning": False, "is_unreachable": True}
         found = [each if each.problem and not each.is_warning else replace(each, **fields) for each in found]

@@ -69,6 +69,7 @@ from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Object, Secret, Service
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.status.backup_messages import reports_no_fallback
 from swarmbus.kit.model.status.remedy import suggest
 from swarmbus.kit.model.status.transient import is_lasting, is_transient
 from swarmbus.kit.model.stored_operations import OperationScope, limit_text
@@ -253,12 +254,15 @@ class _Recovery:
             for each in self._state.objects
         ]
 
-    async def _list_items(self, *, is_first: bool) -> list[DataItem]:
-        context, at = self._context, self._request.at
+    async def _list_sources(self) -> list[RecoverySource]:
         sources = []
         for each in self._progress.predecessors:
-            destination = await get_destination(context, self._settings, each.cluster_id)
+            destination = await get_destination(self._context, self._settings, each.cluster_id)
             sources.append(RecoverySource(destination=destination, until=each.until, chosen=self._request.snapshots))
+        return sources
+
+    async def _list_items(self, *, is_first: bool) -> list[DataItem]:
+        context, at, sources = self._context, self._request.at, await self._list_sources()
         if is_first:  # The lost hosts' clocks may have been ahead of this one.
             sources[0] = replace(sources[0], until=None)
         listings = await _finish_all(x.list_items(context, self._objects, sources, at) for x in self._parts.values())
@@ -403,6 +407,10 @@ class _Recovery:
                 return _offer_fallback(result, f"cannot restore {item.kind} {item.name}: {error}", error.fallback_id)
             except SwarmError as error:
                 await list_clusters(self._context, self._destination)  # The leader retries during an outage.
+                if reports_no_fallback(str(error)) and (older := await self._find_predecessors_copy(item)):
+                    found = f"an earlier cluster has snapshot {older.snapshot_id} of {format_timestamp(older.as_of)}"
+                    problem = f"cannot restore {item.kind} {item.name}: its copies are damaged, but {found}"
+                    return _offer_fallback(result, problem, older.snapshot_id)
                 problem = limit_text(f"cannot restore {item.kind} {item.name}: {error}")
                 result = replace(result, problem=problem, remedy=limit_text("; ".join(get_hints(error))))
             else:
@@ -415,6 +423,15 @@ class _Recovery:
                     remedy=done.remedy,
                 )
         return result
+
+    async def _find_predecessors_copy(self, item: DataItem) -> DataItem | None:
+        """Return an item with its copy in the clusters that precede the source of the selected copy."""
+        sources = await self._list_sources()
+        locations = [each.destination.to for each in sources]
+        if item.source is None or not (older := sources[locations.index(item.source.destination.to) + 1 :]):
+            return None
+        found = await self._parts[item.kind].list_items(self._context, self._objects, older, self._request.at)
+        return next((each for each in found if each.name == item.name and each.snapshot_id), None)
 
     async def _restore_services(self, plan: RecoveryPlan) -> None:
         remarks = tuple(Remark(text=x.text, remedy=str(x.remedy), is_failure=x.is_failure) for x in plan.notes)

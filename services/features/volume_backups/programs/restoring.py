@@ -46,7 +46,7 @@ from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT, P
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.status.backup_messages import format_branch_choices, format_inconsistency
+from swarmbus.kit.model.status.backup_messages import format_branch_choices, format_inconsistency, format_no_fallback
 from swarmbus.kit.model.storage.volume_copies import RESTORING_PREFIX, RESULT, VOLUME_PATH_VARIABLE
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.files import make_directory, sync_directory, sync_file_system, write_atomic
@@ -210,10 +210,8 @@ def _explain_damage(repository: ResticRepository, damage: str, older: Sequence[S
     candidates = list_fallbacks(older)[:_FALLBACKS_MAX]
     if (intact := next((each for each in candidates if _is_intact(repository, each)), None)) is not None:
         message = describe_fallback(damage, intact)
-    elif candidates:
-        message = f"{damage}, and none of the {len(candidates)} backups before it is intact"
     else:
-        message = f"{damage}, and the repository has no earlier backup"
+        message = format_no_fallback(damage)
     write_task_message(message)
     return FailedPrecondition(message)
 

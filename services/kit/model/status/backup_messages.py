@@ -12,6 +12,7 @@ ALREADY_PAUSED: Final = "their tasks have already paused within the last hour"
 EARLIER_INSTANT: Final = "the snapshot is from the last pause of the volume's tasks, which pause only once an hour"
 """The first note of a run whose snapshot is older than the run."""
 _INCONSISTENT: Final = "the snapshot is not consistent"
+_NO_FALLBACK: Final = ", and no earlier intact backup was found in its repository"
 _FALLBACK: Final = re.compile(r"; the newest intact backup is snapshot ([0-9a-f]+) of ")
 
 
@@ -49,6 +50,14 @@ def format_branch_choices(choices: Iterable[str]) -> str:
 def format_fallback(damage: str, snapshot_id: str, time: str) -> str:
     """Return the error of a restore that the user can repeat with an older snapshot."""
     return f"{damage}; the newest intact backup is snapshot {snapshot_id} of {time}"
+
+
+def format_no_fallback(damage: str) -> str:
+    return damage + _NO_FALLBACK
+
+
+def reports_no_fallback(message: str) -> bool:
+    return _NO_FALLBACK in message
 
 
 def parse_fallback(message: str) -> str:
