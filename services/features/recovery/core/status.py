@@ -88,7 +88,8 @@ def find_issues(view: StoreView, now: float) -> Iterator[Issue]:
         return
     coverage = _list_all_coverage(view, settings, now)
     failing = [each for each in coverage if each.problem and not each.is_warning]
-    if unreachable := [each for each in failing if each.is_unreachable]:
+    # A lost state has its own issue, and the destination works.
+    if unreachable := [each for each in failing if each.is_unreachable and each.remedy != AWAIT_UPLOAD]:
         text = f"cluster backups cannot use their destination: {unreachable[0].problem}"
         yield _build_issue("destination", CLUSTER, text, _CHECK_DESTINATION)
     for item in failing:
