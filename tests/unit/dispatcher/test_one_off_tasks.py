@@ -18,6 +18,7 @@ from swarmbus.features.applications.core.one_off_command import build_one_off_co
 from swarmbus.features.applications.detection.procfile import parse_procfile_command
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -32,7 +33,6 @@ from swarmbus.kit.model.specs import (
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expires_with_stack, expiry_label_value
 from tests.support.simulated.convergence import MemorySwarm
 

@@ -22,13 +22,13 @@ from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service, UpdateStatus
+from swarmbus.kit.model.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStatus, CanaryStep, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import NetworkAttachmentConfig, Replicated, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.syntax import scaling_syntax as syntax
 from swarmbus.kit.model.syntax.flatten import to_json_value
 from swarmbus.kit.model.validation.validate import find_service_errors
-from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.scaling import build_no_task_error

@@ -15,6 +15,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.network_drivers import is_bridge
 from swarmbus.kit.model.objects import Network, Object, Secret, Service, get_stack_name
 from swarmbus.kit.model.objects_part import get_data_store_name
+from swarmbus.kit.model.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.security.app_sharing import (
     is_unconfined,
     names_loopback_server,
@@ -26,7 +27,6 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
-from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, encode_object
 from swarmbus.kit.state.transaction import Action, StoredObjectChange

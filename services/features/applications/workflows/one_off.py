@@ -17,6 +17,7 @@ from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.previous_release.linked_paths import check_nodes_are_upgraded, split_links
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.security.app_sharing import format_share_command, is_unconfined
@@ -24,7 +25,6 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context

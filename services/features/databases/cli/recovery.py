@@ -24,7 +24,6 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.features.databases.records import RemoteBackup
 from swarmbus.features.databases.task_contract import DumpFormat, ImportOptions
-from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
@@ -81,7 +80,7 @@ async def _restore(context: Context, flags: argparse.Namespace) -> None:
         source=flags.name, name=flags.new, at=flags.at, remote=remote, instance=flags.instance or "", stack=flags.stack
     )
     context.output.print_line((await restore_database(context, request)).describe())
-    if remote is None or remote.to == CLUSTER_DESTINATION:
+    if remote is None or remote.to == "cluster":
         hint = await _suggest_promotion(context, flags.new, flags.name)
     else:
         hint = f"it has no remote copy yet: set one with `swarmctl db update {flags.new} --backup-to`"

@@ -16,6 +16,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_node_up, is_task_serving
 from swarmbus.kit.model.objects import Node, Task, get_spec_stack
+from swarmbus.kit.model.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.previous_release.linked_paths import check_nodes_are_upgraded
 from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.model.specs import ServiceSpec
@@ -25,7 +26,6 @@ from swarmbus.kit.model.storage.local_volumes import is_app_directory
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.kit.model.workloads.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.workloads.persistent_paths import format_directory_name, needs_directory
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
