@@ -368,4 +368,4 @@ class VolumeWorkload:
 
 async def _back_up_volume(context: Context, volume: str) -> None:
     options = parse_backup_options(ErrorCollector(), BackupOptions(to=REPOSITORY), None, (), ())
-    await run_backup(context, volume, options, detach=False, keep_current=False)
+    await run_backup(context, volume, options, detach=False, keep_current=False, pause=False)
