@@ -114,6 +114,13 @@ def test_ambiguous_snapshot_selector_is_rejected(text: str) -> None:
         build_snapshot_selector(text, "data", LISTED, NOW)
 
 
+@pytest.mark.parametrize("is_listed", [True, False])
+@pytest.mark.parametrize("text", ["10d93d9d", "1234567d", "10d93d9d123d"])
+def test_whole_id_is_never_read_as_age(text: str, is_listed: bool) -> None:
+    listed = [SavedVolume(id=text[:8], at=NOW)] if is_listed else []
+    assert build_snapshot_selector(text, "data", listed, NOW).id == text
+
+
 def test_node_selects_snapshot_when_snapshot_list_in_cluster_is_truncated() -> None:
     listed = [
         SavedVolume(id=f"{number:08x}", at=NOW - REPORTED_BACKUPS_MAX + number)

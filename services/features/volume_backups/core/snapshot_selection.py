@@ -92,6 +92,8 @@ def build_snapshot_selector(
     until = parse_time(text, now)
     by_id = SnapshotSelector(id=text.lower(), until=0.0) if _ID.fullmatch(text.lower()) else None
     named = [each.id for each in listed if by_id is not None and by_id.names(each.id)]
+    if by_id is not None and len(text) >= _SHORT_ID and (named or not text.isdecimal()):
+        until = None  # A whole ID, such as 10d93d9d, can look like an age.
     if len(named) + (until is not None) > 1:
         meanings = [f"snapshot {each}" for each in named] + ([] if until is None else ["a time"])
         raise InvalidArgument.at("--at", f"could mean {' or '.join(meanings)}", text, "use the whole ID or time")
