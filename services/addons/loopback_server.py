@@ -85,9 +85,13 @@ class RangeRequestHandler(BaseHTTPRequestHandler):
     def do_HEAD(self) -> None:
         self.do_GET()
 
+    def match_range_header(self) -> re.Match[str] | None:
+        """The groups are the first and the last requested byte. The last can be empty."""
+        return _RANGE.fullmatch(self.headers.get("Range", ""))
+
     def parse_requested_range(self, size: int) -> tuple[int, int]:
         """Return the start and the exclusive end of the requested bytes. They are equal if no such bytes exist."""
-        found = _RANGE.fullmatch(self.headers.get("Range", ""))
+        found = self.match_range_header()
         start = min(int(found[1]), size) if found else 0
         return start, max(start, min(int(found[2]) + 1, size)) if found and found[2] else size
 
@@ -100,7 +104,7 @@ class RangeRequestHandler(BaseHTTPRequestHandler):
         """Send the requested range of content of this size. ``read`` takes the range and yields its bytes."""
         start, end = self.parse_requested_range(size)
         status, headers = HTTPStatus.OK, {"Content-Type": "application/octet-stream", **headers}
-        if _RANGE.fullmatch(self.headers.get("Range", "")):
+        if self.match_range_header():
             status, headers["Content-Range"] = HTTPStatus.PARTIAL_CONTENT, f"bytes {start}-{end - 1}/{size}"
         self.respond(status, None, headers, end - start, read(start, end))
 

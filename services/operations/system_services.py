@@ -13,10 +13,9 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import NotFound, SwarmError
-from swarmbus.kit.model.objects import Secret, Service
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import (
-    FileTarget,
     RestartPolicy,
     SecretReference,
     ServiceSpec,
@@ -52,10 +51,6 @@ def with_secrets(spec: ServiceSpec, given: Iterable[SecretReference]) -> Service
     """Return a spec that runs unsandboxed as the node's user, with these secrets."""
     container = replace(spec.task.container, isolation="none", secrets=tuple(given))
     return replace_task(spec, container=container)
-
-
-def build_secret_reference(secret: Secret, file: str) -> SecretReference:
-    return SecretReference(secret_id=secret.id, secret_name=secret.name, target=FileTarget(name=file, mode=0o400))
 
 
 async def cancel_moves_and_restores(context: Context, key: VolumeKey) -> None:

@@ -117,7 +117,7 @@ def _suggest_replacement(database: Database) -> Remedy:
 
 
 class _Search:
-    """Finds the copy of one database. Only the user can choose an older copy instead of one that can't be read."""
+    """Finds the copy of one database. Only the user can choose an older copy instead of an unreadable copy."""
 
     def __init__(
         self, reader: SourceReader, saved: SavedDatabase, sources: Sequence[RecoverySource], at: float | None

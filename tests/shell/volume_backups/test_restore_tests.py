@@ -305,11 +305,13 @@ def test_volume_backup_reports_run_that_replaced_its_own(cluster: Cluster, is_mo
     assert expected in run_cli(cluster.capsys, "volume", "backup", "data", code=int(is_moved))
 
 
-@pytest.mark.parametrize(("test", "is_kept"), [(("HTTP", "/"), False), (("TCP", "80"), False), (("CMD", "true"), True)])
-def test_copy_of_container_has_only_health_check_that_needs_no_network(test: tuple[str, ...], is_kept: bool) -> None:
+@pytest.mark.parametrize(
+    ("test", "has_check"), [(("HTTP", "/"), False), (("TCP", "80"), False), (("CMD", "true"), True)]
+)
+def test_copy_of_container_has_only_health_check_that_needs_no_network(test: tuple[str, ...], has_check: bool) -> None:
     container = specs.ContainerSpec(image="site", health_check=specs.HealthCheck(test=test))
     task = specs.TaskSpec(driver="docker", container=container)
     service = Service(id="s", spec=specs.ServiceSpec(annotations=specs.Annotations(name="web"), task=task))
     user = restore_tests.VolumeUser(service, 1, frozenset())
     copy = restore_tests.restore_test_spec(user, name="copy", volume="copy", node="n1", network=None)
-    assert (copy.task.container.health_check is not None) == is_kept
+    assert (copy.task.container.health_check is not None) == has_check

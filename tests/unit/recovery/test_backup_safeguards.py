@@ -20,12 +20,13 @@ from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.objects import Config, Meta, Resource, Service
 from swarmbus.kit.model.paused_activities import with_all_paused
+from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.storage.local_volumes import get_volume_reference_names
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, group_record_name
 from swarmbus.kit.state.transaction import create
-from swarmbus.operations.system_services import build_secret_reference, with_secrets
+from swarmbus.operations.system_services import with_secrets
 from tests.support.components.user_requests import build_spec, list_objects, send
 from tests.support.running import run_async
 from tests.unit.dispatcher.test_cluster_restores import NewCluster, back_up

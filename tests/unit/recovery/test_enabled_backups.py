@@ -29,6 +29,7 @@ from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.volumes import KeepVolumeRequest
 from swarmbus.kit.model.objects import EngineDescription, Extension, Resource, SavedVolume, Secret, Service, Task
 from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL
+from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -45,7 +46,6 @@ from swarmbus.kit.model.status.backup_messages import format_inconsistency
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
-from swarmbus.operations.system_services import build_secret_reference
 from tests.support.components.user_requests import build_spec, list_objects, send
 from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec

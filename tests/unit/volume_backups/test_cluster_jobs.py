@@ -31,13 +31,13 @@ from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.features.volume_backups.workflows.volume_recovery import select_item
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.objects import Config, SavedVolume, Secret, Service
+from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ReplicatedJob, SecretSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, TaskState
 from swarmbus.kit.model.status.backup_messages import ALREADY_PAUSED, EARLIER_INSTANT, format_inconsistency
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.kit.state.transaction import build_update_op, create
-from swarmbus.operations.system_services import build_secret_reference
 from tests.support.simulated.convergence import a_service_spec
 from tests.unit.dispatcher.test_issues import issues
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin

@@ -534,7 +534,7 @@ async def open_manifests(
 def _build_reader(repository: Repository, name: str) -> ServiceSpec:
     spec = service_spec(system_services.build_service_name("list-backups", name), command=("true",))
     spec = system_services.with_secrets(spec, repository.source.given)
-    return jobs.place_reader(jobs.with_image(spec, repository.image))
+    return jobs.constrain_reader(jobs.with_image(spec, repository.image))
 
 
 async def has_other_branch(context: Context, volume: str) -> bool:

@@ -141,6 +141,5 @@ async def _list_last_steps(context: Context, progress: Progress) -> list[str]:
 def _format_time(item: DataResult, now: float) -> tuple[str, str]:
     if item.as_of is None:
         return "not restored" if item.problem else "no copy", ""
-    return format_timestamp(item.as_of) + " (not consistent)" * bool(item.inconsistency), format_age(
-        max(0.0, now - item.as_of)
-    )
+    suffix = " (not consistent)" if item.inconsistency else ""
+    return format_timestamp(item.as_of) + suffix, format_age(max(0.0, now - item.as_of))

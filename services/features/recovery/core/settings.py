@@ -25,7 +25,8 @@ from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestinatio
 from swarmbus.features.volume_backups.records import ACCESS, RECOVERY_KEY
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Resource, Secret
-from swarmbus.kit.model.specs import FileTarget, SecretReference, ServiceSpec
+from swarmbus.kit.model.security.system_secrets import build_secret_reference
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import decode_bytes
 from swarmbus.kit.state.view import StoreView
 
@@ -85,18 +86,14 @@ def build_destination(
         secret = find_secret(name)
         if secret is None:
             raise FailedPrecondition(f"the backups need secret {name}, which does not exist")
-        references.append(_build_reference(secret, file))
+        references.append(build_secret_reference(secret, file))
     access = find_secret(ACCESS_SECRET)
     return ClusterDestination(
         to=settings.format_location(cluster_id),
         secrets=tuple(references),
         image=settings.image,
-        access=None if access is None else _build_reference(access, ACCESS),
+        access=None if access is None else build_secret_reference(access, ACCESS),
     )
-
-
-def _build_reference(secret: Secret, file: str) -> SecretReference:
-    return SecretReference(secret_id=secret.id, secret_name=secret.name, target=FileTarget(name=file, mode=0o400))
 
 
 def read_kit_secrets(view: StoreView, names: Iterable[str]) -> KitSecrets:

@@ -22,7 +22,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stored_operations import StoredError
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.manager_tasks import place_on_manager
+from swarmbus.kit.model.workloads.manager_tasks import constrain_to_managers
 from swarmbus.kit.model.workloads.one_off_tasks import IDLE_COMMAND
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
@@ -50,7 +50,7 @@ def build_store_service(destination: ClusterDestination, port: int = 0) -> Servi
         task=TaskSpec(driver="process", container=container),
         endpoint=EndpointSpec(ports=ports),
     )
-    return declare_system_task(place_on_manager(spec) if port else spec, StateStoreTask())
+    return declare_system_task(constrain_to_managers(spec) if port else spec, StateStoreTask())
 
 
 def is_store_service(spec: ServiceSpec) -> bool:

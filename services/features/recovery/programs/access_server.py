@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import hmac
-import re
 import threading
 from base64 import b64decode
 from collections import defaultdict
@@ -42,7 +41,6 @@ FILE_BYTES_MAX: Final = 160 << 20
 _SMALL_BYTES: Final = 1 << 20
 _TRANSFERS_MAX: Final = 4
 """The number of large files that the server has in memory for each node. Three nodes can transfer that many concurrently."""
-_RANGE: Final = re.compile(r"bytes=(\d{1,20})-(\d{0,20})")
 _STATUS_BY_ERROR: Final = {**rest.STATUS_BY_ERROR, errno.ENOENT: HTTPStatus.NOT_FOUND}
 
 
@@ -123,8 +121,8 @@ class _Handler(RangeRequestHandler):
             self._reject(HTTPStatus.FORBIDDEN, "this node may only read the repository")
         elif self.path == PRUNE and self.command == "POST":
             self._prune(login)
-        elif (found := rest.REQUEST_PATH.fullmatch(self.path.partition("?")[0])) and found[3] in {None, *rest.KINDS}:
-            kind, name = found[2] or found[3] or "", found[4] or ""
+        elif parsed := rest.parse_request_path(self.path):
+            _, kind, name = parsed
             is_large = int(size) > _SMALL_BYTES or (kind == "data" and self.command == "GET")
             with ExitStack() as slots:
                 if is_large:
@@ -166,7 +164,7 @@ class _Handler(RangeRequestHandler):
                 repository.delete(kind, name, login.grant.keep)
             case "HEAD" if is_file:
                 body = repository.measure(kind, name, login.token)
-            case "GET" if is_file and (found := _RANGE.fullmatch(self.headers.get("Range", ""))):
+            case "GET" if is_file and (found := self.match_range_header()):
                 start = int(found[1])
                 body = repository.read(kind, name, login.token, start, int(found[2]) + 1 - start if found[2] else 0)
                 return HTTPStatus.PARTIAL_CONTENT, body, {"Content-Range": f"bytes {start}-{start + len(body) - 1}/*"}

@@ -205,7 +205,7 @@ def _repair(
 
 
 def _list_damaged(repository: ResticRepository, snapshots: Sequence[Snapshot]) -> list[Snapshot]:
-    """The index has only files that exist, so a failure to read one is the storage's, and says nothing about a snapshot."""
+    """The index has only files that exist, so a failed read is a storage error, not evidence of a damaged snapshot."""
     process = repository.attempt("repair", "snapshots", "--dry-run", "--no-lock")
     if process.code or process.is_repository_unreachable or any(map(_FAILED_READ.search, process.errors)):
         raise FailedPrecondition(process.summarize_errors())

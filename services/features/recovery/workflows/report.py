@@ -14,7 +14,7 @@ ENABLE_COMMAND: Final = "swarmctl backup enable s3://HOST/BUCKET --kit recovery.
 _POLL_S: Final = 0.25
 _QUIET_S: Final = 5.0
 _CHECK_TIMEOUT_S: Final = 4500.0
-"""The leader ends a check earlier, unless it can't store the result."""
+"""The leader's check can outlast this wait, because it reads all data after it has found damage."""
 
 
 async def fetch_report(context: Context, checked_since: float = 0.0) -> BackupReport:

@@ -41,7 +41,7 @@ from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.text import describe_program_failure
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.manager_tasks import place_on_manager
+from swarmbus.kit.model.workloads.manager_tasks import constrain_to_managers
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.cluster_backup.file import SALT_BYTES, decrypt_backup, encrypt_backup
@@ -109,7 +109,7 @@ async def probe(context: Context, destination: ClusterDestination) -> tuple[str,
     spec = store.build_store_service(destination)
     task = replace(spec.task, container=replace(spec.task.container, labels={}))
     spec = replace(spec, annotations=Annotations(name="list-backups-probe"), task=task)
-    async with start_temporary_task(context, place_on_manager(spec), "test the destination") as task_id:
+    async with start_temporary_task(context, constrain_to_managers(spec), "test the destination") as task_id:
         reply = await _run_in_task(context, task_id, store.Probe(to=destination.to))
     return tuple(sorted({x.cluster_id for x in map(decode_unverified_entry, reply.records.values()) if x is not None}))
 

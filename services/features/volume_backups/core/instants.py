@@ -1,8 +1,8 @@
 """Derives the files that a volume had at an instant from a scan before that instant and one after it. Does no I/O.
 
 A scan takes time, but an entry whose change time precedes the instant hasn't changed since. Two kinds of later change
-can be undone: a file that was born later is left out, and one that has grown is cut to its size at the instant. Any
-other change is a conflict, and the caller tries another instant.
+can be undone: a file that was born later is left out, and a file that has grown is cut to its size at the instant.
+Any other change is a conflict, and the caller tries another instant.
 
 A scan can't see everything that happens. So once a file has been rewritten, or a directory has lost an entry, it is
 *unstable*: it no longer counts as one that only grows. Otherwise, enough attempts would find an instant that only
@@ -121,7 +121,7 @@ def _undo_later_changes(
 
 
 def _is_same_file(old: Entry, path: str, after: Scan) -> bool:
-    """A new file often gets the inode number of one that was just deleted."""
+    """A new file often gets the inode number of a file that was just deleted."""
     return after.entries[path].has_inode_of(old) and after.births_ns.get(path, 0) <= old.changed_ns
 
 

@@ -1,7 +1,7 @@
-"""Finds the consistent copies and dumps that hooks write, and the live files that they stand in for.
+"""Finds the consistent copies and dumps that hooks write, and the live files that they replace.
 
-A backup needs no hook, but stored jobs, managed Valkey, and existing snapshots have these copies. Their names end with
-``CONSISTENT_SUFFIX``:
+A backup needs no hook, but stored jobs, managed Valkey, and existing snapshots have these copies. Their names have the
+suffix ``CONSISTENT_SUFFIX``:
 
 - PostgreSQL: a base backup in ``pgsql_tmp.consistent`` inside the data directory, which is often the whole volume. The
   server omits names that start with ``pgsql_tmp`` from a base backup, so the copy doesn't contain itself.

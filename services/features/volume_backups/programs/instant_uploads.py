@@ -3,7 +3,7 @@
 Invariants:
 
 - A snapshot counts as one instant only after a check of the files' timestamps, even if their writers were paused.
-- A volume's writers pause at most once in ``PAUSE_INTERVAL_S``, whichever job asks, unless a user requests a pause.
+- A volume's writers pause at most once in ``PAUSE_INTERVAL_S``, across all jobs, unless a user requests a pause.
 """
 
 from __future__ import annotations
@@ -83,17 +83,21 @@ class _NoInstant(Exception):
 
 def upload_instant(run: Run, uploader: Uploader) -> Outcome:
     """Upload the best snapshot that the limits on pauses allow; raises a SwarmError or OSError."""
-    home = locate_staging(run.volume, run.copies_dir)
+    staging_dir = locate_staging(run.volume, run.copies_dir)
     covered = list_copied_paths(run.volume, run.started_at) if run.hook else set()
-    is_changing = (home / volume_copies.STAGING_COPY).exists() and _may_pause(run, home)
+    is_changing = (staging_dir / volume_copies.STAGING_COPY).exists() and _may_pause(run, staging_dir)
     if (covered or not is_changing) and _upload_if_still(run, uploader, covered):
         return Outcome()
     try:
-        with open_staged_copy(run.volume, home) as staged:
-            if run.request is Request.SCHEDULE and not _may_pause(run, home) and _reuse_instant(run, staged, uploader):
+        with open_staged_copy(run.volume, staging_dir) as staged:
+            if (
+                run.request is Request.SCHEDULE
+                and not _may_pause(run, staging_dir)
+                and _reuse_instant(run, staged, uploader)
+            ):
                 return Outcome(is_earlier=True)
             for _ in range(_STAGED_ATTEMPTS):
-                _update_copy(run, staged, home)
+                _update_copy(run, staged, staging_dir)
                 if _upload_copy(staged, uploader):
                     return Outcome()
                 run = run._replace(request=Request.COMMAND)  # A request permits only one pause.
@@ -142,7 +146,7 @@ def _reuse_instant(run: Run, staged: StagedCopy, uploader: Uploader) -> bool:
         and _upload_copy(staged, uploader)
     ):
         return True
-    # What a hook has just written must be uploaded, because it may exist nowhere else.
+    # A hook's new output must be uploaded, because it may exist nowhere else.
     return run.can_keep_previous and not run.hook and abs(run.started_at - run.previous_at) < PAUSE_INTERVAL_S
 
 
@@ -155,34 +159,34 @@ def _upload_copy(staged: StagedCopy, uploader: Uploader) -> bool:
     return is_intact
 
 
-def _update_copy(run: Run, staged: StagedCopy, home: Path) -> None:
+def _update_copy(run: Run, staged: StagedCopy, staging_dir: Path) -> None:
     """Give the copy an instant of now; raises _NoInstant or OSError."""
     if not (run.volume.stat().st_ctime_ns % 10**9 or run.volume.stat().st_mtime_ns % 10**9):
         raise _NoInstant("their file system has no exact timestamps")
     rounds, at = StagingRounds(staged), 0.0
     try:
-        at = rounds.run_unpaused() or _run_paused_round(run, rounds, home)
+        at = rounds.run_unpaused() or _run_paused_round(run, rounds, staging_dir)
     except _NoInstant:
         staged.finish_update(0.0, "")
         raise
     staged.finish_update(at, run.hook)
 
 
-def _locate_pause_record(home: Path) -> Path:
+def _locate_pause_record(staging_dir: Path) -> Path:
     """Return the file with the problem of the last pause, if it had one. Its time is the start of that run."""
-    return home / "paused"
+    return staging_dir / "paused"
 
 
-def _may_pause(run: Run, home: Path) -> bool:
+def _may_pause(run: Run, staging_dir: Path) -> bool:
     with suppress(FileNotFoundError):
-        age_s = abs(run.started_at - _locate_pause_record(home).stat().st_mtime)
+        age_s = abs(run.started_at - _locate_pause_record(staging_dir).stat().st_mtime)
         return run.request is Request.PAUSE or age_s >= PAUSE_INTERVAL_S - START_JITTER_S
     return True
 
 
-def _run_paused_round(run: Run, rounds: StagingRounds, home: Path) -> float:
-    record = _locate_pause_record(home)
-    if not _may_pause(run, home):
+def _run_paused_round(run: Run, rounds: StagingRounds, staging_dir: Path) -> float:
+    record = _locate_pause_record(staging_dir)
+    if not _may_pause(run, staging_dir):
         raise _NoInstant(read_text_or_empty(record) or ALREADY_PAUSED)
 
     def write_record(problem: str) -> None:

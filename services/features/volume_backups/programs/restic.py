@@ -99,7 +99,7 @@ _INCOMPLETE_CODE: Final = 3
 _LIST: Final = ("snapshots", "--json", "-q")
 _READ_COMMANDS: Final = frozenset({"cat", "dump", "find", "list", "ls", "restore", "snapshots", "stats"})
 CLUSTER_MAINTENANCE_SIZE: Final = "128M"
-"""The most data that a cluster job checks or repacks in one run, because its next upload waits for that."""
+"""The most data that a prune repacks for a cluster job, because the job's next upload waits for that."""
 _READ_ALL: Final = "--read-data"
 _SKIPPED_SNAPSHOT: Final = re.compile(r"could not load snapshot|Ignoring ")
 
@@ -570,9 +570,8 @@ class ResticRepository:
         Only a check with ``read_all`` clears a record of earlier damage, because a check of a sample can miss the
         damage. Raises DataLoss for damage, and another SwarmError if the check is inconclusive.
         """
-        sample = CLUSTER_MAINTENANCE_SIZE if self.is_cluster else CHECK_SAMPLE_SIZE
         process = self._run_until_exit_or_stall(
-            "check", "-q", _READ_ALL if read_all else f"--read-data-subset={sample}"
+            "check", "-q", _READ_ALL if read_all else f"--read-data-subset={CHECK_SAMPLE_SIZE}"
         )
         if process.code and not process.found_corruption:
             raise self._classify_failure("check", process)

@@ -41,7 +41,7 @@ FILE_BYTES_MAX: Final = 1 << 30
 """restic's pack files are about 16 MiB, but the index of a large repository can reach hundreds of MiB."""
 IDLE_S: Final = 120.0
 LISTING_MEDIA_TYPE: Final = "application/vnd.x.restic.rest.v2"
-REQUEST_PATH: Final = re.compile(r"/([A-Za-z0-9][A-Za-z0-9_.-]*)/(?:(config)|([a-z]+)/([0-9a-f]{64})?)?")
+_REQUEST_PATH: Final = re.compile(r"/([A-Za-z0-9][A-Za-z0-9_.-]*)/(?:(config)|([a-z]+)/([0-9a-f]{64})?)?")
 _TEMP_PREFIX: Final = ".arriving-"
 _NUMBERS: Final = count()
 STATUS_BY_ERROR: Final = {
@@ -85,6 +85,14 @@ def serve(port: int, directory: Path, secret: Path) -> None:
         leftover.unlink(missing_ok=True)
     with RepositoryServer(port, directory, password) as server:
         server.serve_forever()
+
+
+def parse_request_path(path: str) -> tuple[str, str, str] | None:
+    """Return the repository, file kind, and file name of a valid path. The last two can be empty."""
+    found = _REQUEST_PATH.fullmatch(path.partition("?")[0])
+    if found is None or found[3] not in {None, *KINDS}:
+        return None
+    return found[1], found[2] or found[3] or "", found[4] or ""
 
 
 class _ResticRequestHandler(RangeRequestHandler):
@@ -157,12 +165,12 @@ class _ResticRequestHandler(RangeRequestHandler):
             self.close_connection = True  # Close the connection, because the rest of the request is left unread.
             self.reply(HTTPStatus.UNAUTHORIZED, headers={"WWW-Authenticate": "Basic"})
             return None
-        found = REQUEST_PATH.fullmatch(self.path.partition("?")[0])
-        if found is None or (found[3] is not None and found[3] not in KINDS):
+        if (parsed := parse_request_path(self.path)) is None:
             self.close_connection = True
             self.reply(HTTPStatus.NOT_FOUND)
             return None
-        return self.server.directory / found[1], found[2] or found[3] or "", found[4] or ""
+        repository, kind, name = parsed
+        return self.server.directory / repository, kind, name
 
     def _store_file(self, repository: Path, kind: str, name: str) -> None:
         """Receive a file, and respond once it is on disk."""

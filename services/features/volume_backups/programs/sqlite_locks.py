@@ -13,15 +13,13 @@ from __future__ import annotations
 
 import fcntl
 import os
-import stat
 import struct
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from swarmbus.addons.file_trees import proc_fd_path
 from swarmbus.features.volume_backups.programs.database_files import SQLITE_HEADER
-from swarmbus.features.volume_backups.programs.volume_scans import GONE, open_entry
+from swarmbus.features.volume_backups.programs.volume_scans import open_regular_file
 from swarmbus.kit.portable import F_OFD_SETLK
 from swarmbus.kit.runtime.clock import poll_blocking
 
@@ -60,14 +58,14 @@ def find_database(volume: Path, path: str) -> str | None:
     """Return the path of the database that a file is or belongs to."""
     database = next((path.removesuffix(each) for each in SUFFIXES if path.endswith(each)), path)
     with ExitStack() as files:
-        descriptor = _open_file(volume, database, files)
+        descriptor = open_regular_file(volume, database, files)
         is_database = descriptor is not None and os.pread(descriptor, len(SQLITE_HEADER), 0) == SQLITE_HEADER
     return database if is_database else None
 
 
 def lock_database(volume: Path, path: str, files: ExitStack, timeout_s: float) -> LockedDatabase | None:
     """Lock a database until ``files`` is closed. Return None if it is gone, or a writer keeps it locked."""
-    database = _open_file(volume, path, files)
+    database = open_regular_file(volume, path, files)
     # A writer that waits for readers holds the pending byte, so that no more of them start.
     if database is None or not (
         _lock(database, _PENDING_BYTE, timeout_s) and _lock(database, _SHARED_BYTES, timeout_s)
@@ -75,19 +73,10 @@ def lock_database(volume: Path, path: str, files: ExitStack, timeout_s: float) -
         return None
     fcntl.fcntl(database, F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, *_PENDING_BYTE, 0))
     # The shared lock also keeps the last connection from deleting the WAL and its index.
-    index = _open_file(volume, path + WAL_INDEX, files)
+    index = open_regular_file(volume, path + WAL_INDEX, files)
     if index is not None and not _lock(index, _READER_SLOTS, timeout_s):
         return None
     return LockedDatabase(path, os.fstat(database).st_ino, index)
-
-
-def _open_file(volume: Path, path: str, files: ExitStack) -> int | None:
-    with suppress(*GONE), open_entry(volume, path) as entry:
-        if stat.S_ISREG(os.fstat(entry).st_mode):
-            descriptor = os.open(proc_fd_path(entry), os.O_RDONLY | os.O_NONBLOCK)
-            files.callback(os.close, descriptor)
-            return descriptor
-    return None
 
 
 def _lock(descriptor: int, region: tuple[int, int], timeout_s: float) -> bool:

@@ -77,14 +77,14 @@ def locate_staging(volume: Path, copies_dir: Path) -> Path:
 
 
 @contextmanager
-def open_staged_copy(volume: Path, home: Path) -> Iterator[StagedCopy]:
+def open_staged_copy(volume: Path, staging_dir: Path) -> Iterator[StagedCopy]:
     """Wait until the volume's other job has finished with the copy, and yield it. Raises OSError."""
-    make_directory(home)
-    with (home / volume_copies.STAGING_LOCK).open("a") as lock:
+    make_directory(staging_dir)
+    with (staging_dir / volume_copies.STAGING_LOCK).open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with suppress(FileExistsError):
-            (home / volume_copies.STAGING_VOLUME).symlink_to(volume)
-        staged = StagedCopy(volume, home / volume_copies.STAGING_COPY)
+            (staging_dir / volume_copies.STAGING_VOLUME).symlink_to(volume)
+        staged = StagedCopy(volume, staging_dir / volume_copies.STAGING_COPY)
         try:
             yield staged
         finally:
@@ -177,10 +177,10 @@ class StagedCopy:
     def _is_cold(self, entry: Entry) -> bool:
         return entry.modified_ns < self._cold_before_ns and entry.is_file
 
-    def apply(self, cut: Cut, scan: Scan, kept: Collection[str], limits: Limits) -> None:
+    def apply(self, cut: Cut, scan: Scan, copied: Collection[str], limits: Limits) -> None:
         """Copy a cut, and add the files that have changed since to its conflicts. Raises OSError or TimeoutError."""
         staged = self.index.entries
-        for path in sorted(staged.keys() - cut.entries.keys() - set(kept), reverse=True):
+        for path in sorted(staged.keys() - cut.entries.keys() - set(copied), reverse=True):
             self._remove(path)
         changed = {path: entry for path, entry in cut.entries.items() if staged.get(path) != entry}
         self._require_space(self._count_needed_bytes(changed, scan.hole_bytes))

@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import os
 import posixpath
-import stat
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from math import inf
 from typing import Final
 
-from swarmbus.addons.file_trees import proc_fd_path
 from swarmbus.features.volume_backups.core.instants import Cut, Instant, plan_cut
 from swarmbus.features.volume_backups.programs import sqlite_locks
 from swarmbus.features.volume_backups.programs.growing_files import FileTail
 from swarmbus.features.volume_backups.programs.sqlite_locks import LockedDatabase
 from swarmbus.features.volume_backups.programs.staging import Limits, StagedCopy
 from swarmbus.features.volume_backups.programs.volume_scans import (
-    GONE,
     find_entry,
     list_directory,
-    open_entry,
+    open_regular_file,
     scan_volume,
 )
 from swarmbus.kit.model.storage.volume_copies import PAUSE_MAX_S
@@ -95,9 +92,8 @@ class StagingRounds:
             if entry.is_file and (entry.changed_ns >= instant.at_ns if old is None else entry[:-1] != old[:-1]):
                 self._note_written_file(path)
         # The journal of a database comes and goes, also in the round that discovers the database.
-        journals = {
-            path + suffix for path, can_lock in self._databases.items() if can_lock for suffix in sqlite_locks.SUFFIXES
-        }
+        lockable = self._list_lockable_databases()
+        journals = {path + suffix for path in lockable for suffix in sqlite_locks.SUFFIXES}
         before = {path: x for path, x in self._before.items() if path in scan.entries or path not in journals}
         cut = plan_cut(before, scan, instant, self._unstable)
         self._before = scan.entries
@@ -111,7 +107,7 @@ class StagingRounds:
             staged = self._staged.index.entries.get(path)
             if staged is None or path not in scan.entries or not staged.has_inode_of(scan.entries[path]):
                 conflicts.add(path)
-        self._unstable = cut.unstable - journals - {path for path, can_lock in self._databases.items() if can_lock}
+        self._unstable = cut.unstable.difference(journals, lockable)
         self.conflicts = conflicts | cut.conflicts
         return 0.0 if self.conflicts else instant.at_ns / 10**9
 
@@ -143,25 +139,23 @@ class StagingRounds:
         copied = {each.path + suffix for each in databases for suffix in ("", *sqlite_locks.SUFFIXES)}
         return Instant(at_ns, sizes, listed, copied), conflicts
 
+    def _list_lockable_databases(self) -> list[str]:
+        return sorted(path for path, can_lock in self._databases.items() if can_lock)
+
     def _open_tails(self, files: ExitStack) -> Iterator[tuple[str, FileTail]]:
-        locked = {
-            path + x for path, can_lock in self._databases.items() if can_lock for x in ("", *sqlite_locks.SUFFIXES)
-        }
-        for path in [each for each in self._written if each not in self._unstable and each not in locked][
-            -WATCHED_MAX:
-        ]:
-            with suppress(*GONE), open_entry(self._volume, path) as entry:
-                if path in self._staged.index.entries and stat.S_ISREG(os.fstat(entry).st_mode):
-                    descriptor = os.open(proc_fd_path(entry), os.O_RDONLY | os.O_NONBLOCK)
-                    files.callback(os.close, descriptor)
-                    tail = FileTail(descriptor, self._staged.index.entries[path].size)
-                    tail.measure()
-                    yield path, tail
+        locked = {path + suffix for path in self._list_lockable_databases() for suffix in ("", *sqlite_locks.SUFFIXES)}
+        growing = [each for each in self._written if each not in self._unstable and each not in locked]
+        staged = self._staged.index.entries
+        for path in growing[-WATCHED_MAX:]:
+            if path in staged and (descriptor := open_regular_file(self._volume, path, files)) is not None:
+                tail = FileTail(descriptor, staged[path].size)
+                tail.measure()
+                yield path, tail
 
     def _lock_databases(self, files: ExitStack) -> tuple[list[LockedDatabase], float]:
         """Return the locked databases, and the time by which they must be released if they make writers wait."""
         databases, deadline = [], inf
-        for path in sorted(path for path, can_lock in self._databases.items() if can_lock):
+        for path in self._list_lockable_databases():
             if (timeout_s := min(_LOCK_TIMEOUT_S, deadline - _CLOCK.monotonic())) < 0:
                 raise TimeoutError
             if (database := sqlite_locks.lock_database(self._volume, path, files, timeout_s)) is None:

@@ -6,7 +6,8 @@ The agent passes the paths of the volume's directory and of a result file in the
 
 Invariants:
 
-- After an integrity check finds damage, every run fails and deletes no backups until a check of all data passes.
+- After a job's integrity check finds damage, every run fails and deletes no backups until a check of all data passes.
+  Cluster jobs run no check, because the leader checks their repositories.
 - The retention policy deletes only snapshots of the volume's branch (``core/branches.py``). If the job sets
   ``RETENTION_TAG``, it deletes only the job's own.
 - A snapshot that may mix different moments has the tag ``INCONSISTENT`` and a warning (``instant_uploads.py``).
@@ -257,16 +258,15 @@ def _read_hook() -> tuple[str, float]:
 def _describe_run(
     repository: ResticRepository, volume: Path, earlier: Sequence[Snapshot], bookmarks: Sequence[Bookmark], now: float
 ) -> Run:
-    command, served = (
-        os.environ.get(records.REQUEST, ""),
-        repository.upload_record.with_name(f"{repository.directory_name}.command"),
-    )
+    command = os.environ.get(records.REQUEST, "")
+    served = repository.upload_record.with_name(f"{repository.directory_name}.command")
     request = Request.SCHEDULE
     if command not in {"", read_text_or_empty(served)}:
         request = Request.PAUSE if command.endswith(records.PAUSE_SUFFIX) else Request.COMMAND
         with suppress(OSError):  # The disk may be full.
             served.write_text(command)
-    newest, (hook, hook_started_at) = earlier[-1] if earlier else None, _read_hook()
+    newest = earlier[-1] if earlier else None
+    hook, hook_started_at = _read_hook()
     is_own = newest is not None and any(each.token == newest.lineage.token for each in bookmarks)
     return Run(
         volume=volume,

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import posixpath
+import stat
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from swarmbus.addons.file_trees import PATH_ONLY
+from swarmbus.addons.file_trees import PATH_ONLY, proc_fd_path
 from swarmbus.agent.drivers.file_trees import open_directory, walk_tree
 from swarmbus.features.volume_backups.core.instants import Entry, Scan
 from swarmbus.kit.portable import read_birth_time_ns
@@ -51,6 +52,16 @@ def open_entry(volume: Path, path: str) -> Iterator[int]:
         yield descriptor
     finally:
         os.close(descriptor)
+
+
+def open_regular_file(volume: Path, path: str, files: ExitStack) -> int | None:
+    """Return a descriptor that is readable until ``files`` is closed, or None if the path isn't a regular file."""
+    with suppress(*GONE), open_entry(volume, path) as entry:
+        if stat.S_ISREG(os.fstat(entry).st_mode):
+            descriptor = os.open(proc_fd_path(entry), os.O_RDONLY | os.O_NONBLOCK)
+            files.callback(os.close, descriptor)
+            return descriptor
+    return None
 
 
 def find_entry(volume: Path, path: str) -> Entry | None:

@@ -156,7 +156,7 @@ async def open_listings(
     """Yield a reader of repositories. One task serves all sources, because they share their secrets."""
     first = sources[0].destination
     spec = with_secrets(service_spec(f"list-backups-of-{noun}", command=("true",)), first.task_secrets)
-    spec = jobs.place_reader(jobs.with_image(spec, first.image))
+    spec = jobs.constrain_reader(jobs.with_image(spec, first.image))
     async with open_temporary_task(context, spec, f"list the backups of {noun}") as run:
         yield SourceReader(run, sources)
 

@@ -52,6 +52,7 @@ from swarmbus.features.volume_backups.workflows.settings import (
 )
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, reject
 from swarmbus.kit.model.objects import Node, Secret, Service, get_allocated_ports
+from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.spec_edits import replace_container, replace_task
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -74,14 +75,13 @@ from swarmbus.kit.model.storage.local_volumes import (
 )
 from swarmbus.kit.model.syntax.wildcards import extract_slot_number
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
-from swarmbus.kit.model.workloads.manager_tasks import place_on_manager
+from swarmbus.kit.model.workloads.manager_tasks import constrain_to_managers
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.system_services import (
     ONCE,
-    build_secret_reference,
     build_service_name,
     choose_unused_service_name,
     with_secrets,
@@ -323,10 +323,10 @@ def with_image(spec: ServiceSpec, image: str) -> ServiceSpec:
     return replace_container(spec, image=image)
 
 
-def place_reader(spec: ServiceSpec) -> ServiceSpec:
+def constrain_reader(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec of a temporary task, which runs on a manager if it can read all of the cluster's repositories."""
     is_cluster = any(each.target.name in {ACCESS, RECOVERY_KEY} for each in spec.task.container.secrets)
-    return place_on_manager(spec) if is_cluster else spec
+    return constrain_to_managers(spec) if is_cluster else spec
 
 
 async def ensure_generated_secret(context: Context, name: str) -> tuple[Secret, bool]:

@@ -15,6 +15,7 @@ from swarmbus.features.volume_backups.workflows.stack_jobs import encode_backups
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import Secret, Service
+from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.specs import Annotations, Replicated, SecretReference, SecretSpec, ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
@@ -22,7 +23,6 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_source_engine,
 )
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
-from swarmbus.operations import system_services
 from swarmbus.operations.context import Context
 from swarmbus.spec.field_differences import diff_specs
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
@@ -125,7 +125,7 @@ class _BackupPlanner:
             hint = f"`swarmctl secret create {name} FILE`"
             raise InvalidArgument.at("x-backup.secrets", "refers to a secret that does not exist", name, hint)
         placeholder = Secret(id=SecretId(""), spec=SecretSpec(annotations=Annotations(name=name)))
-        return system_services.build_secret_reference(known or placeholder, file)
+        return build_secret_reference(known or placeholder, file)
 
     def _add_step(self, verb: PlanAction, noun: str, name: str, why: str) -> None:
         self.steps[noun, name] = ObjectDeployStep(verb=verb.value, noun=noun, name=name, why=why)

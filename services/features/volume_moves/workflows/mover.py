@@ -33,6 +33,7 @@ from swarmbus.kit.errors import AlreadyExists, DeadlineExceeded, FailedPrecondit
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node, Secret, Service, Task
+from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
@@ -42,7 +43,6 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import find_pinned_copy
 from swarmbus.operations.system_services import (
     ONCE,
-    build_secret_reference,
     build_service_name,
     cancel_moves_and_restores,
     remove_service_if_exists,

@@ -12,10 +12,16 @@ from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.objects import Secret, Service, Volume
 from swarmbus.kit.model.objects_part import list_system_secret_types
 from swarmbus.kit.model.security.stored_logins import LOGIN_PURPOSE, SYSTEM_SECRET_LABEL, is_login_secret_name
+from swarmbus.kit.model.specs import FileTarget, SecretReference
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 SystemSecrets = Mapping[str, str]
 """Maps a secret's lowercase name to its purpose, worded to complete a sentence that starts with "secret NAME"."""
+
+
+def build_secret_reference(secret: Secret, file: str) -> SecretReference:
+    """Return the reference with which a system task mounts a secret."""
+    return SecretReference(secret_id=secret.id, secret_name=secret.name, target=FileTarget(name=file, mode=0o400))
 
 
 def find_system_secrets(

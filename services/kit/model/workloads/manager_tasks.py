@@ -15,7 +15,7 @@ def is_manager_task(task: TaskSpec) -> bool:
     return MANAGER_TASK_LABEL in task.container.labels
 
 
-def place_on_manager(spec: ServiceSpec) -> ServiceSpec:
+def constrain_to_managers(spec: ServiceSpec) -> ServiceSpec:
     """The constraint moves the task off a demoted manager."""
     spec = replace_container(spec, labels={**spec.task.container.labels, MANAGER_TASK_LABEL: ""})
     return replace_task(spec, placement=Placement(constraints=("node.role==manager",)))
