@@ -15,8 +15,9 @@ from swarmbus.features.applications.workflows.app_lookup import fetch_app_proces
 from swarmbus.features.applications.workflows.domain_status import list_domains
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
-from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions
-from swarmbus.features.releases.interface.rollout import DeploymentObserver
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.tasks import TaskOwner

@@ -11,8 +11,9 @@ from aiohttp import web
 from swarmbus.features.applications.app_page import AppHandlers
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.environment import check_variables
-from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions
-from swarmbus.features.releases.interface.rollout import DeploymentObserver
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, get_hints
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress

@@ -10,8 +10,9 @@ import pytest
 from swarmbus.features.applications.workflows.source import directory_deploy
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
-from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions
-from swarmbus.features.releases.interface.rollout import DeploymentObserver
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL

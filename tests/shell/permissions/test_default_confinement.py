@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.applications.workflows.environment import change_variables
-from swarmbus.features.releases.interface.deploying import DeployOptions, load_stack
+from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import HeldVolume, LocalVolume
 from swarmbus.kit.model.specs import ServiceSpec

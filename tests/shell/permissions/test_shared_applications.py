@@ -13,9 +13,10 @@ from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
 from swarmbus.features.applications.core.sharing import select_database_objects
 from swarmbus.features.applications.workflows import sharing
 from swarmbus.features.applications.workflows.promotion import promote_app
-from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions, load_stack
-from swarmbus.features.releases.interface.rollout import DeploymentObserver
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep, Sharing
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
 from swarmbus.kit.model.objects import HeldVolume, LocalVolume, Network, Secret, Service

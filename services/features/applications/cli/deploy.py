@@ -33,13 +33,10 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
-from swarmbus.features.releases.interface.commands import (
-    add_source_deploy_flags,
-    create_deployment,
-    show_plan,
-    with_build_flags,
-)
-from swarmbus.features.releases.interface.deploying import DeployOptions
+from swarmbus.features.releases.cli.build_flags import with_build_flags
+from swarmbus.features.releases.cli.deploy_command import create_deployment, show_plan
+from swarmbus.features.releases.cli.stack import add_source_deploy_flags
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 
 _REPEATED_FLAGS: Final = (

@@ -32,8 +32,9 @@ from swarmbus.features.applications.workflows.app_lookup import (
     find_directory_app,
     list_processes_by_app,
 )
-from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
-from swarmbus.features.releases.interface.deploying import DeployOptions
+from swarmbus.features.releases.cli.deploy_command import create_deployment
+from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service

@@ -30,7 +30,7 @@ from swarmbus.features.applications.git.repository import GitError, run_git
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import detect_app_origin
 from swarmbus.features.applications.workflows.source.setup_state import fetch_last_offer
-from swarmbus.features.releases.interface.values import Release, ReleaseState, find_current_release
+from swarmbus.features.releases.records import Release, ReleaseState, find_current_release
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.stacks import list_stack_services
 

@@ -19,7 +19,7 @@ from swarmbus.features.applications.detection.python import (
     OVERRIDE_VARIABLE,
     WHITENOISE_VARIABLE,
 )
-from swarmbus.features.releases.interface.values import HintScope, SettingsReport
+from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.specs import ServiceSpec, get_argv

@@ -17,8 +17,9 @@ from swarmbus.features.applications.detection.needs.variable_names import (
     map_database_variables,
 )
 from swarmbus.features.applications.detection.python_packages import find_missing_package
-from swarmbus.features.releases.interface.attachments import RECIPE_KINDS, DatabaseKind
-from swarmbus.features.releases.interface.values import SEARCHED_LINES, HintScope
+from swarmbus.features.releases.core.database_needs import RECIPE_KINDS, DatabaseKind
+from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
+from swarmbus.features.releases.records import HintScope
 from swarmbus.kit.model.attachments import Attachment, list_attachments
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.stacks import STACK_LABEL

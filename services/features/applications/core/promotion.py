@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.interface.values import VERIFY_LABEL_PREFIX
+from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments, without_attachments
 from swarmbus.kit.model.networking.ingress import LABELS

@@ -31,9 +31,9 @@ from swarmbus.features.applications.workflows.source.app_source import (
     normalize_repository_url,
 )
 from swarmbus.features.applications.workflows.source.directory_deploy import Checkout, deploy_app, load_app
-from swarmbus.features.releases.interface.deploying import DeployOptions
-from swarmbus.features.releases.interface.stacks import AS_BEFORE, create_api_deployment
-from swarmbus.features.releases.interface.values import ReleasePlan, find_current_release
+from swarmbus.features.releases.records import ReleasePlan, find_current_release
+from swarmbus.features.releases.workflows.deploy import AS_BEFORE, create_api_deployment
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, SwarmError, get_hints
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import MountType

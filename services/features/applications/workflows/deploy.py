@@ -16,8 +16,8 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
-from swarmbus.features.releases.interface.deploying import DeployOptions
-from swarmbus.features.releases.interface.stacks import AS_BEFORE, DeployResult, create_api_deployment
+from swarmbus.features.releases.workflows.deploy import AS_BEFORE, DeployResult, create_api_deployment
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.operations.context import ProgressCallback, Workflow
 from swarmbus.operations.path_arguments import StrPath, to_absolute_paths

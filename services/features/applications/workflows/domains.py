@@ -15,7 +15,7 @@ from swarmbus.features.applications.workflows.app_lookup import fetch_app_proces
 from swarmbus.features.applications.workflows.checks.allowed_hosts import append_host
 from swarmbus.features.applications.workflows.derived_variables import fetch_derivations, find_site_service
 from swarmbus.features.applications.workflows.settings import change_settings
-from swarmbus.features.releases.interface.deploying import Deployment
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT
 from swarmbus.kit.model.networking.ingress import ANY, get_acme_hosts_by_secret, get_routed_hostnames

@@ -12,8 +12,9 @@ from typing import Final
 
 from swarmbus.features.applications.core.declared_paths import parse_paths
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
-from swarmbus.features.releases.interface.deploying import Deployment, predict_release, release_changes
-from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, ReleaseStep, find_current_release
+from swarmbus.features.releases.records import ReleasePlan, ReleaseState, ReleaseStep, find_current_release
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.variable_changes import predict_release, release_changes
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name

@@ -9,8 +9,9 @@ from swarmbus.client.images import with_image
 from swarmbus.features.applications.core.promotion import Processes, list_missing_paths, promote_processes, with_build
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
 from swarmbus.features.applications.workflows.settings import check_not_deploying
-from swarmbus.features.releases.interface.deploying import Deployment, release_build
-from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, find_current_release
+from swarmbus.features.releases.records import ReleasePlan, ReleaseState, find_current_release
+from swarmbus.features.releases.workflows.deploying.build_release import release_build
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, split_image

@@ -7,12 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from swarmbus.features.releases.interface.deploying import (
-    Deployment,
-    plan_process_changes,
-    release_process_changes,
-)
-from swarmbus.features.releases.interface.values import ReleasePlan, ReleaseState, find_current_release
+from swarmbus.features.releases.records import ReleasePlan, ReleaseState, find_current_release
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.process_changes import plan_process_changes, release_process_changes
 from swarmbus.kit.errors import Conflict, FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.features.applications.core.sharing import list_obstacles, put_objects, select_database_objects
-from swarmbus.features.releases.interface.deploying import Deployment, release_sharing
-from swarmbus.features.releases.interface.planning import StackState, restore_attachments
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.sharing import release_sharing
+from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
 from swarmbus.kit.errors import Conflict, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest

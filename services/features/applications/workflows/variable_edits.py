@@ -16,8 +16,8 @@ import msgspec
 
 from swarmbus.client.client import Client
 from swarmbus.features.applications.workflows import environment
-from swarmbus.features.releases.interface.deploying import Deployment
-from swarmbus.features.releases.interface.values import PlanAction
+from swarmbus.features.releases.records import PlanAction
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service

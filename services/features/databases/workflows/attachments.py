@@ -16,8 +16,10 @@ from swarmbus.features.databases.core.definitions import get_app_secret_name
 from swarmbus.features.databases.core.specs import read_database
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
-from swarmbus.features.releases.interface.deploying import Deployment, DeployOptions, release_changes
-from swarmbus.features.releases.interface.rollout import DeploymentObserver
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.variable_changes import release_changes
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest

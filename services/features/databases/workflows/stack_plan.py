@@ -40,7 +40,7 @@ from swarmbus.features.databases.workflows.runtimes import (
     get_lock,
     resolve_database_image,
 )
-from swarmbus.features.releases.interface.planning import ProviderPlan, StackState
+from swarmbus.features.releases.workflows.planning.providers import ProviderPlan, StackState
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.model.attachments import Attachment, AttachmentRequest
 from swarmbus.kit.model.ids import NetworkId, SecretId

@@ -17,8 +17,10 @@ from typing import Final
 
 from swarmbus.features.recovery.core.plan_placement import list_usable_nodes
 from swarmbus.features.recovery.core.progress import Remark, SiteResult, Verification, describe_host_path
-from swarmbus.features.releases.interface.rollout import ReleaseChecksPart, check_port_once
-from swarmbus.features.releases.interface.values import ReleasePlan, get_deadline, list_checked_ports
+from swarmbus.features.releases.core.rollout.limits import get_deadline, list_checked_ports
+from swarmbus.features.releases.records import ReleasePlan
+from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
+from swarmbus.features.releases.workflows.rollout.http_check import check_port_once
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.liveness import is_task_serving

@@ -18,7 +18,7 @@ from swarmbus.cli.framework.parser import (
     UsageError,
     add_boolean_flag,
 )
-from swarmbus.features.releases.interface.values import parse_check_path
+from swarmbus.features.releases.core.verify_settings import parse_check_path
 from swarmbus.features.swarm_migration.cli.output import ImportPrinter
 from swarmbus.features.swarm_migration.core.firewalls import ALLOW_FLAG
 from swarmbus.features.swarm_migration.core.migration_plan import DISCARD_FLAG

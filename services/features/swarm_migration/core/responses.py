@@ -8,7 +8,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.features.releases.interface.values import ReleasePlan, get_deadline, list_checked_ports
+from swarmbus.features.releases.core.rollout.limits import get_deadline, list_checked_ports
+from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState, DockerTaskState, ManagerHost
 from swarmbus.features.swarm_migration.core.standby import OldService

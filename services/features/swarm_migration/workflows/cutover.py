@@ -16,8 +16,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.interface.rollout import DeploymentObserver, describe_exit, roll_out_specs
-from swarmbus.features.releases.interface.values import WATCH_S, ReleasePlan
+from swarmbus.features.releases.core.rollout.limits import WATCH_S
+from swarmbus.features.releases.records import ReleasePlan
+from swarmbus.features.releases.workflows.rollout.adoption import roll_out_specs
+from swarmbus.features.releases.workflows.rollout.failure_reports import describe_exit
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.swarm_migration.core import responses, standby
 from swarmbus.features.swarm_migration.core.data_locations import list_written
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState

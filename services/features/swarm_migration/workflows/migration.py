@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.features.releases.interface.rollout import record_migration
+from swarmbus.features.releases.workflows.rollout.adoption import record_migration
 from swarmbus.features.swarm_migration.core import changes, firewalls, images, migration_plan, trust
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.docker_specs import Ids

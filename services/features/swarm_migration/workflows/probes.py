@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from swarmbus.client.client import Client
-from swarmbus.features.releases.interface.rollout import check_port_once
+from swarmbus.features.releases.workflows.rollout.http_check import check_port_once
 from swarmbus.features.swarm_migration.core.responses import PortCheck, list_failures
 from swarmbus.features.swarm_migration.workflows.reporting import VerificationFailed
 from swarmbus.kit.errors import FailedPrecondition

@@ -7,7 +7,8 @@ from contextlib import contextmanager
 
 from msgspec import Struct
 
-from swarmbus.features.releases.interface.values import DEFAULT_PATH, ReleasePlan
+from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH
+from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.steps import ImportStep

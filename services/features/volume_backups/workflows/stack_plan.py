@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
-from swarmbus.features.releases.interface.values import PlanAction
+from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, KEY
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination
 from swarmbus.features.volume_backups.spec.options import BackupOptions

@@ -21,8 +21,9 @@ from swarmbus.features.applications.cli.app_argument import add_app_argument, re
 from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.features.applications.workflows import domains
 from swarmbus.features.applications.workflows.domain_status import DomainStatus, list_domains
-from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
-from swarmbus.features.releases.interface.deploying import DeployOptions
+from swarmbus.features.releases.cli.deploy_command import create_deployment
+from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.model.workloads.app_domains import is_in_maintenance
 
 _DNS_PROBLEMS = {

@@ -15,8 +15,9 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
-from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
-from swarmbus.features.releases.interface.deploying import DeployOptions
+from swarmbus.features.releases.cli.deploy_command import create_deployment
+from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.operations.scaling import parse_service_size
 
 

@@ -11,9 +11,10 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import UsageError, argument
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.promotion import promote_app
-from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
-from swarmbus.features.releases.interface.deploying import DeployOptions
-from swarmbus.features.releases.interface.stacks import report_rejection
+from swarmbus.features.releases.cli.deploy_command import create_deployment
+from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
+from swarmbus.features.releases.workflows.rollback.rollback_target import report_rejection
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 
 
 @declare_command(

@@ -9,8 +9,9 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
-from swarmbus.features.releases.interface.commands import add_deploy_wait_flags, create_deployment
-from swarmbus.features.releases.interface.deploying import DeployOptions
+from swarmbus.features.releases.cli.deploy_command import create_deployment
+from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.operations.admin_only import describe_operator_access
 
 

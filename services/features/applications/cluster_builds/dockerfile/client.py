@@ -23,7 +23,7 @@ from swarmbus.features.applications.cluster_builds.dockerfile.context_files impo
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult, DockerfileJob
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.messages import BuildKind, BuildNeeds
-from swarmbus.features.releases.interface.planning import DockerfileBuild
+from swarmbus.features.releases.workflows.planning.build import DockerfileBuild
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.objects import get_spec_stack

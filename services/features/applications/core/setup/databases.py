@@ -18,7 +18,7 @@ from swarmbus.features.applications.core.setup.model import AppState, SetupItem,
 from swarmbus.features.applications.detection.needs.data_risks import is_remote_address, list_address_variables
 from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
-from swarmbus.features.releases.interface.attachments import (
+from swarmbus.features.releases.core.database_needs import (
     RECIPE_KINDS,
     DatabaseKind,
     DatabaseNeed,

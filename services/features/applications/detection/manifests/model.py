@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.detection.needs.model import VariableNeed
-from swarmbus.features.releases.interface.attachments import DatabaseNeed
+from swarmbus.features.releases.core.database_needs import DatabaseNeed
 from swarmbus.kit.model.security.generated_secrets import SecretFormat
 
 APP_NAME: Final = "<application>"

@@ -22,7 +22,7 @@ from swarmbus.features.applications.core.follow_messages import (
     FollowState,
 )
 from swarmbus.features.applications.git.follow.records import Attempt, Follow
-from swarmbus.features.releases.interface.values import Release, ReleaseState, find_current_release
+from swarmbus.features.releases.records import Release, ReleaseState, find_current_release
 from swarmbus.kit.errors import FailedPrecondition
 
 RETRY_DELAYS_S: Final = (15.0, 60.0, 240.0)

@@ -16,7 +16,7 @@ from swarmbus.features.applications.git.follow import decisions, provisioning
 from swarmbus.features.applications.git.follow.records import FOLLOWS, Follow, Proposal, list_app_services, list_follows
 from swarmbus.features.applications.git.follow.settings import merge_settings
 from swarmbus.features.applications.git.follow.status import Contact, Contacts, build_status
-from swarmbus.features.releases.interface.values import Release, decode_releases, get_release_stack
+from swarmbus.features.releases.records import Release, decode_releases, get_release_stack
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages.method import Empty

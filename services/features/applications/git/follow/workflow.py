@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from swarmbus.client.client import call_method, send_write
 from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.workflows.sharing import share_app
-from swarmbus.features.releases.interface.deploying import Deployment
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.kit.errors import Conflict, DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.firewall.report import find_firewall_block, format_open_command, is_command_persistent
 from swarmbus.kit.model.objects import Node

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.workflows.checks.settings_check import fetch_host_advice
-from swarmbus.features.releases.interface.rollout import SettingsTarget
-from swarmbus.features.releases.interface.values import ReleasePlan
+from swarmbus.features.releases.core.rollout.events import SettingsTarget
+from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL

@@ -15,8 +15,8 @@ from swarmbus.features.applications import programs
 from swarmbus.features.applications.core import app_settings
 from swarmbus.features.applications.core.app_settings import EffectiveSettings, SettingsAdvice
 from swarmbus.features.applications.workflows.checks.error_pages import fetch_debug_page
-from swarmbus.features.releases.interface.rollout import SettingsTarget
-from swarmbus.features.releases.interface.values import HintScope, SettingsReport
+from swarmbus.features.releases.core.rollout.events import SettingsTarget
+from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.port_responses import can_request

@@ -37,9 +37,13 @@ from swarmbus.features.applications.workflows.source.setup_state import (
     fetch_app_state,
     fetch_last_offer,
 )
-from swarmbus.features.releases.interface.deploying import DeployOptions, SourceDeploySettings
-from swarmbus.features.releases.interface.planning import DeploymentPlan, StackState, load_setup_provider
-from swarmbus.features.releases.interface.stacks import admit_plan, check_hostnames, with_expiry
+from swarmbus.features.releases.workflows.deploying.deployment import SourceDeploySettings
+from swarmbus.features.releases.workflows.planning.admission import admit_plan
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.features.releases.workflows.planning.providers import StackState, load_setup_provider
+from swarmbus.features.releases.workflows.previews.hostnames import check_hostnames
+from swarmbus.features.releases.workflows.previews.ttl import with_expiry
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import (
     Conflict,
     FailedPrecondition,

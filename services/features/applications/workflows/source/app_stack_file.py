@@ -28,8 +28,8 @@ from swarmbus.features.applications.workflows.source.declared_commands import (
 from swarmbus.features.applications.workflows.source.declared_variables import add_declared_variables
 from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption, with_manifest_label
 from swarmbus.features.applications.workflows.source.stack_files import default_stack_name
-from swarmbus.features.releases.interface.planning import StackState
-from swarmbus.features.releases.interface.values import HintScope
+from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.workflows.planning.providers import StackState
 from swarmbus.kit.errors import (
     InvalidArgument,
     PermissionDenied,

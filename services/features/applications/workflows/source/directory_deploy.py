@@ -33,20 +33,14 @@ from swarmbus.features.applications.workflows.source.app_stack_file import (
 from swarmbus.features.applications.workflows.source.persistent_paths import apply_persistent_paths
 from swarmbus.features.applications.workflows.source.stack_files import default_stack_name, read_declared_name
 from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
-from swarmbus.features.releases.interface.deploying import (
-    Deployment,
-    DeployOptions,
-    SourceDeploySettings,
-    load_stack,
-    read_stack_file,
-    select_new_notices,
-)
-from swarmbus.features.releases.interface.planning import DeploymentPlan, Programs
-from swarmbus.features.releases.interface.stacks import (
-    report_rejection,
-    roll_back_stack,
-)
-from swarmbus.features.releases.interface.values import HintScope
+from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
+from swarmbus.features.releases.workflows.deploying.repeated_notices import select_new_notices
+from swarmbus.features.releases.workflows.planning.build import Programs
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.features.releases.workflows.rollback.rollback_target import report_rejection
+from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 from swarmbus.kit.errors import (
     FailedPrecondition,
     InvalidArgument,

@@ -24,8 +24,8 @@ from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.procfile import find_packages_process
 from swarmbus.features.applications.detection.source_tree import find_source_files
 from swarmbus.features.applications.workflows.checks.settings_check import parse_probe_output
-from swarmbus.features.releases.interface.deploying import DeployOptions
-from swarmbus.features.releases.interface.planning import SourceBuild
+from swarmbus.features.releases.workflows.planning.build import SourceBuild
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.chosen_port import find_site

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from swarmbus.features.applications.detection.manifests.app_json import APP_JSON
 from swarmbus.features.applications.detection.manifests.model import APP_NAME, AppManifest
 from swarmbus.features.applications.detection.manifests.reader import MANIFEST_FILES, read_app_manifest
-from swarmbus.features.releases.interface.stacks import has_only_failed
+from swarmbus.features.releases.workflows.rollback.rollback_target import has_only_failed
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.spec_edits import add_labels

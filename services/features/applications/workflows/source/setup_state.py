@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.core.setup.databases import ENGINE_NAMES
 from swarmbus.features.applications.core.setup.model import AppState
-from swarmbus.features.releases.interface.planning import StackState, load_setup_provider
-from swarmbus.features.releases.interface.stacks import has_only_failed
+from swarmbus.features.releases.workflows.planning.providers import StackState, load_setup_provider
+from swarmbus.features.releases.workflows.rollback.rollback_target import has_only_failed
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, list_hostnames
