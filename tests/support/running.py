@@ -34,6 +34,19 @@ def run_async[ResultT](
         return runner.run(guarded())
 
 
+async def abort_server(server: asyncio.Server) -> None:
+    """Stop listening, and abort all connections, including those that were accepted a moment ago.
+
+    ``Server.close`` alone leaks those, because asyncio creates their transports in its next iteration.
+    """
+    for listener in server.sockets:
+        asyncio.get_running_loop().remove_reader(listener)
+    await asyncio.sleep(0)
+    server.close()
+    server.abort_clients()
+    await server.wait_closed()
+
+
 @asynccontextmanager
 async def tls_server(
     handler: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]],
@@ -45,20 +58,11 @@ async def tls_server(
 
     On exit, abort its connections, because closing them would wait for the peer's shutdown.
     """
-    writers = []
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writers.append(writer)
-        await handler(reader, writer)
-
-    server = await asyncio.start_server(serve, host, port, ssl=context)
+    server = await asyncio.start_server(handler, host, port, ssl=context)
     try:
         yield server.sockets[0].getsockname()[1]
     finally:
-        server.close()
-        for writer in writers:
-            writer.transport.abort()
-        await server.wait_closed()
+        await abort_server(server)
 
 
 def open_descriptors() -> int:

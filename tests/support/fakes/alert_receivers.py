@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import NamedTuple
 
+from tests.support.running import abort_server
 from tests.support.waiting import eventually
 
 
@@ -66,9 +67,7 @@ async def http_receiver(tls: ssl.SSLContext | None = None) -> AsyncIterator[Http
     try:
         yield receiver
     finally:
-        server.close()
-        for writer in receiver.open:
-            writer.transport.abort()
+        await abort_server(server)
         await eventually(lambda: not receiver.open)
 
 

@@ -26,6 +26,7 @@ from swarmbus.kit.model.specs import IngressConfig
 from swarmbus.kit.model.states import Protocol, Role
 from swarmbus.kit.runtime.clock import SystemClock
 from tests.support.fakes.pki import Authority
+from tests.support.running import abort_server
 from tests.support.waiting import eventually
 
 HOST = "127.0.0.1"
@@ -58,9 +59,7 @@ class Server:
     async def close(self) -> None:
         """Stop listening and abort all connections."""
         assert self._server is not None
-        self._server.close()
-        for writer in list(self._open):
-            writer.transport.abort()
+        await abort_server(self._server)
         await eventually(lambda: not self._open)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -15,6 +15,7 @@ from typing import Self
 from swarmbus.client.loop_thread import LoopThread
 from swarmbus.kit.bus.ports import derive_node_ports
 from tests.support.hosts.ports import free_remote_api
+from tests.support.running import abort_server
 from tests.support.waiting import eventually
 
 CHUNK_BYTES = 16 << 10
@@ -93,6 +94,6 @@ class FaultyProxy:
 
     async def _close(self) -> None:
         for server in self._servers:
-            server.close()
+            await abort_server(server)
         await self._cut()
         await eventually(lambda: not self._open)
