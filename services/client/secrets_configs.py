@@ -103,13 +103,15 @@ class Configs:
 
         return await self._all.update(ref, secrets_configs.UPDATE_CONFIG, build_request)
 
-    async def rotate(self, ref: str, data: bytes, *, skipped: tuple[str, ...] = ()) -> secrets_configs.Rotation:
+    async def rotate(
+        self, ref: str, data: bytes, *, skipped: tuple[str, ...] = (), request_id: str = ""
+    ) -> secrets_configs.Rotation:
         """Create a new version and update the services that use it. Failed updates are rolled back. Safe to retry.
 
-        The services named in ``skipped`` keep their version.
+        The services named in ``skipped`` keep their version. Calls with the same ``request_id`` create only one version.
         """
         request = secrets_configs.RotateConfigRequest(config_id=(await self.get(ref)).id, data=data, skipped=skipped)
-        return await self._connection.create(secrets_configs.ROTATE_CONFIG, request)
+        return await self._connection.create(secrets_configs.ROTATE_CONFIG, request, request_id)
 
     async def remove(self, ref: str) -> Config:
         """Remove all versions of a config and return its last state.

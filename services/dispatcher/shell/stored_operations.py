@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control import stored_operations as rules
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
 from swarmbus.dispatcher.shell.leader_runner import EVENTS_PER_REPLY_MAX, RETRY_S, EventLog, LeaderRunner
@@ -21,7 +21,7 @@ from swarmbus.kit.bus.api import Context
 from swarmbus.kit.messages import stored_operations as messages
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.actors import split_actor
-from swarmbus.kit.model.ids import ResourceId
+from swarmbus.kit.model.ids import ResourceId, derive_object_id
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.status.transient import is_lasting

@@ -6,7 +6,7 @@ Invariants:
 
 - Only the leader writes a record, and its payload is never returned as a resource.
 - The specs in a plan are only as trustworthy as the record's author, who may not have been allowed to apply them.
-- A record has registry logins only while its release is active, and they are never returned.
+- A record has registry logins and the data of rotations only while its release needs them, and never returns them.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from swarmbus.features.releases.objects import RELEASE_KIND as RELEASE_KIND
 from swarmbus.kit.errors import Conflict, Problem
 from swarmbus.kit.model.actors import parse_actor_user
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.ids import NodeId, ResourceId, SecretId, ServiceId
+from swarmbus.kit.model.ids import NodeId, ResourceId, SecretId, ServiceId, derive_version_id
 from swarmbus.kit.model.objects import Object, Resource
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.security.grants import Grant
 from swarmbus.kit.model.security.registry_logins import without_login
 from swarmbus.kit.model.security.users import User
-from swarmbus.kit.model.specs import Annotations, Dependency, ServiceSpec, TaskSpec
+from swarmbus.kit.model.specs import Annotations, ConfigSpec, Dependency, SecretSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.remedy import SuggestedCommand
@@ -73,6 +73,11 @@ class ReleaseState(StrEnum):
     @property
     def is_active(self) -> bool:
         return self in {ReleaseState.DEPLOYING, ReleaseState.AWAITING_PROMOTION, ReleaseState.ROLLING_BACK}
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the release is active, and ends without a user's decision."""
+        return self in {ReleaseState.DEPLOYING, ReleaseState.ROLLING_BACK}
 
 
 class ReleaseStep(Value, frozen=True, kw_only=True):
@@ -118,6 +123,29 @@ class Sharing(Value, frozen=True, kw_only=True):
     """The IDs of the secrets and networks without a stack that are shared with this one."""
 
 
+class PlannedRotation(Value, frozen=True, kw_only=True):
+    """A new version of either a secret or a config. The specs of its plan already have its ID."""
+
+    request_id: str
+    secret: SecretSpec | None = None
+    config: ConfigSpec | None = None
+    skipped: tuple[str, ...] = ()
+    """The services that keep their version of the config until their step."""
+
+    @property
+    def noun(self) -> str:
+        return "config" if self.secret is None else "secret"
+
+    @property
+    def name(self) -> str:
+        spec = self.secret or self.config
+        return "" if spec is None else spec.annotations.name
+
+    @property
+    def version_id(self) -> str:
+        return derive_version_id(self.noun, self.request_id)
+
+
 class ReleasePlan(Value, frozen=True, kw_only=True):
     """Everything that is needed to apply, verify, and roll back a release."""
 
@@ -134,7 +162,9 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     removals: tuple[ReleaseStep, ...] = ()
     """The steps that are applied only once the new version works."""
     rotated: tuple[str, ...] = ()
-    """The types and names of the secrets and configs that the deployment rotated before it started the release."""
+    """The types and names of the secrets and configs that the deployment rotates."""
+    rotations: tuple[PlannedRotation, ...] = ()
+    """The rotations that precede the first step. The record drops them once they are applied."""
     rollback_targets: dict[str, ServiceSpec] = {}
     """The specs to roll back to, for services whose configs were rotated or whose last update doesn't run."""
     built: tuple[str, ...] = ()
@@ -273,6 +303,11 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     holds: tuple[TrafficHold, ...] = ()
     """The services whose new tasks get no traffic until they pass the release's check."""
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether the release is past its rotations."""
+        return self.already_failing is not None or self.applied > 0
+
 
 class ReleaseChange(Value, frozen=True, kw_only=True):
     """The changes of a release to one service or, without a service, to the stack."""
@@ -367,7 +402,7 @@ def pack_plan(plan: ReleasePlan) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(plan), level=1)
 
 
-def without_logins(plan: ReleasePlan) -> ReleasePlan:
+def without_credentials(plan: ReleasePlan) -> ReleasePlan:
     def strip(step: ReleaseStep) -> ReleaseStep:
         return replace(step, spec=step.spec and without_login(step.spec), old=step.old and without_login(step.old))
 
@@ -375,6 +410,7 @@ def without_logins(plan: ReleasePlan) -> ReleasePlan:
         plan,
         steps=tuple(map(strip, plan.steps)),
         removals=tuple(map(strip, plan.removals)),
+        rotations=(),
         rollback_targets={name: without_login(spec) for name, spec in plan.rollback_targets.items()},
     )
 
@@ -423,9 +459,13 @@ def find_current_release(history: Sequence[Release]) -> Release | None:
     return next((each for each in full if each.state is not ReleaseState.ROLLED_BACK), None)
 
 
+def get_latest_number(history: Sequence[Release]) -> int:
+    return history[-1].number if history else 0
+
+
 def check_is_latest(number: int | None, history: Sequence[Release]) -> None:
     """Raise Conflict unless ``number`` is None or that of the latest release. 0 stands for no release."""
-    if number is None or number == (history[-1].number if history else 0):
+    if number is None or number == get_latest_number(history):
         return
     event = (
         f"release {history[-1].number} of stack {history[-1].stack} was started" if history else "the stack was removed"

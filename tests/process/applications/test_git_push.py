@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.inputs.git_repositories import Repository
 from tests.support.nodes.build_cluster import BuildCluster, build_cluster
-from tests.support.waiting import scaled
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = pytest.mark.timeout(600)
 PUSH = "git push swarmbus main"
@@ -118,7 +118,7 @@ def test_push_must_contain_deployed_commit(cluster: BuildCluster, tmp_path: Path
     git.run(f"{feature} --force-with-lease")
     # Git runs this hook after it has listed the remote's commits, so the two pushes overlap.
     git.run(f"printf '#!/bin/sh\n{PUSH} --force --no-verify' > .git/hooks/pre-push && chmod +x .git/hooks/pre-push")
-    assert "in the meantime" in git.run(f"git -C ../tree commit -q --allow-empty -m late && {feature}", 1)
+    assert "not a fast-forward" in git.run(f"git -C ../tree commit -q --allow-empty -m late && {feature}", 1)
     assert list_commits()[-1] == second
     assert "new branch" in git.run(f"swarmctl stack rm api && {PUSH} --no-verify")
     for line, code, reason in (
@@ -130,6 +130,27 @@ def test_push_must_contain_deployed_commit(cluster: BuildCluster, tmp_path: Path
         ("git clone swarmbus::api ../copy", 128, "stores no repository"),
     ):
         assert reason in git.run(line, code)
+
+
+def test_newer_push_keeps_its_build_when_older_one_gets_ahead(cluster: BuildCluster, tmp_path: Path) -> None:
+    git = create_repository(cluster, tmp_path, "race")
+    git.commit({"Procfile": PROCFILE, "index.html": "v1"})
+    git.run(f"{PUSH} -o stable=0s")
+    older = git.commit({"Procfile": f"{PROCFILE}worker: sleep 1000\n", "index.html": "v2"})
+    build = f"echo build >> {tmp_path}/builds; until test -e {tmp_path}/go; do sleep 0.1; done"
+    git.commit({"Procfile": f"build: {build}\n{PROCFILE}", "index.html": "v3"})
+    command = (*PUSH.split(), "-o", "stable=0s", "-o", "build=local")
+    with subprocess.Popen(command, cwd=git.directory, env=git.environment, stderr=subprocess.PIPE, text=True) as push:
+        try:
+            wait_until((tmp_path / "builds").exists, "the build has started")
+            git.run(f"git push -o stable=0s swarmbus {older}:refs/heads/main")
+        finally:
+            (tmp_path / "go").touch()
+        output = push.communicate(timeout=scaled(120))[1]
+    assert push.returncode == 0, output
+    assert (tmp_path / "builds").read_text() == "build\n"
+    assert read_file(cluster, "race", "") == "v3"
+    assert "race_worker" not in git.run("swarmctl service ls")
 
 
 def test_interrupted_push_leaves_release_running(cluster: BuildCluster, tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 from collections import defaultdict
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from swarmbus.features.applications.git.checkout import check_out
 from swarmbus.features.applications.git.commit_deploy import CommitSource, check_commit, deploy_commit, is_retryable
 from swarmbus.features.applications.git.losses import list_lost_data
 from swarmbus.features.applications.workflows.source.app_source import read_commit
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges
@@ -272,5 +274,34 @@ def test_push_replaces_code_or_drops_data_only_on_request(
         assert blog.images() == {"web": "web:2"}
         await push("HEAD", "drop-settings")
         assert blog.images() == {"web": "web:3"}
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_newer", [True, False])
+def test_overlapping_pushes_end_with_newer_commit(run, repository, monkeypatch, is_newer):
+    monkeypatch.chdir(repository.directory)
+    build = Deployment._build
+
+    async def test(blog: Blog) -> None:
+        async def push(commit):
+            context = CommandContext(blog.client, CommandOutput(io.StringIO(), io.StringIO()), SystemClock())
+            started = Push(repository.directory / ".git", "swarmbus", "blog")
+            await started.fetch_advertised_commit(context)
+            assert await started.deploy(context, commit, "refs/heads/main", defaultdict(list)) == 0
+
+        async def get_overtaken(*arguments):
+            built = await build(*arguments)
+            monkeypatch.setattr(Deployment, "_build", build)
+            await push(older if is_newer else newer)
+            return built
+
+        await push(repository.commit(stack()))
+        older, newer = (repository.commit(stack(image=image)) for image in ("web:2", "web:3"))
+        monkeypatch.setattr(Deployment, "_build", get_overtaken)
+        with nullcontext() if is_newer else pytest.raises(FailedPrecondition, match="not a fast-forward"):
+            await push(newer if is_newer else older)
+        assert blog.images() == {"web": "web:3"}
+        assert (await blog.client.releases.list("blog"))[-1].commit == newer
 
     run(test)

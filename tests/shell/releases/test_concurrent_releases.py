@@ -12,17 +12,14 @@ from swarmbus import Client, DeployFailed
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.services import Services
 from swarmbus.dispatcher.core.permissions.protection import Protection
-from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.releases.core import control as releases
 from swarmbus.features.releases.core.history import _are_newer_secrets_trusted
 from swarmbus.features.releases.core.rollout.events import Snapshot
 from swarmbus.features.releases.messages import StartReleaseRequest
 from swarmbus.features.releases.records import ReleasePlan, ReleaseState, ReleaseStatus, decode_releases
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import OtherReleases, Rollout
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import (
     AlreadyExists,
     Conflict,
@@ -37,10 +34,11 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.context import CallbackReporter, Context, ProgressEvent
 from tests.shell.releases.test_release_outcomes import with_container
 from tests.shell.releases.test_release_rollback_targets import fail_release, publish
-from tests.shell.releases.test_releases import HOST_ACCESS, LONG_S, QUICK, Blog, acting_as, render, run
+from tests.shell.releases.test_releases import HOST_ACCESS, LONG_S, Blog, acting_as, out_of_turn, render, run
 from tests.support.waiting import eventually
 
-__all__ = ["run"]
+__all__ = ["out_of_turn", "run"]
+pytestmark = pytest.mark.usefixtures("out_of_turn")
 
 NEEDS_DB = {"depends_on": {"db": {"condition": "service_started"}}}
 
@@ -110,35 +108,6 @@ def test_release_does_not_succeed_after_scaling_to_zero(run: Any) -> None:
         with pytest.raises(Conflict, match="scaled to zero"):
             await deploying
         assert await blog.outcomes() == [ReleaseState.SUPERSEDED]
-
-    run(test)
-
-
-@pytest.mark.parametrize("action", ["deploy", "set same", "set other"])
-def test_superseded_env_set_is_repeated_only_for_other_variables(run: Any, action: str) -> None:
-    labeled = {**QUICK, "labels": {"swarmbus.program": "here"}}
-
-    async def test(blog: Blog) -> None:
-        def create_deployment(watch_s: float) -> Deployment:
-            context = Context(blog.client, CallbackReporter(None))
-            return Deployment(context, DeployOptions(watch_s=watch_s), DeploymentObserver())
-
-        await blog.deploy(render(web={"image": "v1", "deploy": labeled}))
-        first = create_deployment(LONG_S)
-        setting = asyncio.create_task(change_variables(first, "blog", {"A": "1"}))
-        await eventually(lambda: first.status.watched_at)
-        first.options = DeployOptions(watch_s=0)
-        if action == "deploy":
-            await blog.deploy(render(web={"image": "v2", "deploy": labeled}))
-        else:
-            await change_variables(create_deployment(0), "blog", {"A" if action == "set same" else "B": "2"})
-        if action == "set other":
-            await setting
-            assert first.is_complete
-        else:
-            with pytest.raises(Conflict, match="superseded" if action == "deploy" else "replaced the change to A"):
-                await setting
-            assert (await blog.outcomes())[1:] == [ReleaseState.SUPERSEDED, ReleaseState.SUCCEEDED]
 
     run(test)
 

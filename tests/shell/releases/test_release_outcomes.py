@@ -258,7 +258,8 @@ def test_operator_cannot_restore_host_access_from_release_of_admin(run: Any) -> 
         with acting_as("ana"):
             with pytest.raises(PermissionDenied):
                 await blog.roll_back("1")
-            await blog.client.releases.start(replace(restored, restores=1, is_rollback=True))  # Skips the checks.
+            # This skips the checks.
+            await blog.client.releases.start(replace(restored, restores=1, is_rollback=True, follows=None))
             assert await blog.wait_for_outcome() is ReleaseState.FAILED
         assert blog.images() == {"web": "v1"}
 

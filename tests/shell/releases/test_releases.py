@@ -144,6 +144,14 @@ def acting_as(name: str) -> Iterator[None]:
 
 
 @pytest.fixture
+def out_of_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Start releases without waiting, as after a canary that awaits its promotion, or as a 0.5.0 client does."""
+    monkeypatch.setattr(
+        "swarmbus.features.releases.workflows.deploying.turns.find_blocking_release", lambda *_, **__: None
+    )
+
+
+@pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[Blog], Awaitable[None]]], None]:
     async def read_output(*_: object) -> tuple[str, ...]:
         return ("the last words",)
@@ -285,6 +293,7 @@ def test_leader_rolls_back_after_client_has_left(run: Any) -> None:
     run(test)
 
 
+@pytest.mark.usefixtures("out_of_turn")
 def test_newer_release_supersedes_active_one(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await blog.deploy(render(web="v1"))
@@ -573,6 +582,7 @@ def test_rollback_does_not_reverse_concurrent_rollback(run: Any, monkeypatch: py
     run(test)
 
 
+@pytest.mark.usefixtures("out_of_turn")
 def test_newer_release_cancels_pending_removal(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await blog.deploy(render(web="v1", db="v1"))

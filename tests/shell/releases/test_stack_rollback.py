@@ -29,10 +29,10 @@ from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from swarmbus.operations.context import CallbackReporter, Context
-from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
+from tests.shell.releases.test_releases import QUICK, Blog, acting_as, out_of_turn, render, run
 from tests.support.waiting import eventually
 
-__all__ = ["run"]
+__all__ = ["out_of_turn", "run"]
 
 JOB = {"mode": "replicated-job", "restart_policy": {"condition": "none"}}
 AFTER_JOB = {"depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
@@ -352,6 +352,7 @@ async def supersede(blog: Blog, *versions: str) -> asyncio.Task[int]:
     return running
 
 
+@pytest.mark.usefixtures("out_of_turn")
 def test_rollbacks_of_superseded_deployments_leave_release_in_progress(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await deploy(blog, render(web="v1"))
@@ -369,6 +370,7 @@ def test_rollbacks_of_superseded_deployments_leave_release_in_progress(run: Any)
     run(test)
 
 
+@pytest.mark.usefixtures("out_of_turn")
 def test_rollback_of_superseded_deployment_leaves_releases_that_succeeded(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await deploy(blog, render(web="v1"))

@@ -7,14 +7,17 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.filters import matches_filters
-from swarmbus.dispatcher.core.control.secrets_configs import find_secret_or_config, update_secret_or_config
+from swarmbus.dispatcher.core.control.secrets_configs import (
+    find_secret_or_config,
+    update_secret_or_config,
+)
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.rpc import Table as Methods
 from swarmbus.kit.errors import AlreadyExists, Dependents, Details, InvalidArgument, NotFound, Problem
 from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.method import Empty
-from swarmbus.kit.model.ids import ConfigId, SecretId
+from swarmbus.kit.model.ids import ConfigId, SecretId, derive_version_id
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 
@@ -97,23 +100,31 @@ class Payloads:
     def _rotate_secret(
         self, context: Context, request: secrets_configs.RotateSecretRequest
     ) -> secrets_configs.Rotation:
-        old = find_secret_or_config(self._server.state, SECRETS, request.secret_id)
-        fresh = Secret(
-            id=SecretId(self._server.ids.new("secret")),
-            spec=replace(old.spec, data=request.data),
-            number=old.number + 1,
-        )
-        self._server.commit(build_update_op(replace(old, superseded_by=fresh.id)), create(fresh))
-        return secrets_configs.Rotation(secret=_without_data(self._server.state.secrets[fresh.id]), services=())
+        version_id, services = self._rotate(context, SECRETS, request.secret_id, request)
+        return secrets_configs.Rotation(secret=_without_data(self._server.state.secrets[version_id]), services=services)
 
     def _rotate_config(
         self, context: Context, request: secrets_configs.RotateConfigRequest
     ) -> secrets_configs.Rotation:
-        old = find_secret_or_config(self._server.state, CONFIGS, request.config_id)
-        config_id = ConfigId(self._server.ids.new("config"))
-        fresh = Config(id=config_id, spec=replace(old.spec, data=request.data), number=old.number + 1)
-        self._server.commit(build_update_op(replace(old, superseded_by=fresh.id)), create(fresh))
-        return secrets_configs.Rotation(config=self._server.state.configs[fresh.id], services=())
+        version_id, services = self._rotate(context, CONFIGS, request.config_id, request, request.skipped)
+        return secrets_configs.Rotation(config=self._server.state.configs[version_id], services=services)
+
+    def _rotate(self, context, kind, ref, request, skipped=()):
+        """Create the version as the leader does, and update its services as this server does."""
+        server = self._server
+        old = find_secret_or_config(server.state, kind, ref)
+        fresh = type(old)(
+            id=derive_version_id(kind.noun, request.request_id, server.ids.new(kind.noun)),
+            spec=replace(old.spec, data=request.data),
+            number=old.number + 1,
+        )
+        server.commit(build_update_op(replace(old, superseded_by=fresh.id)), create(fresh))
+        users = [x for x in server.state.services.values() if old.id in kind.used_by(x.spec) and x.name not in skipped]
+        for service in users:
+            spec = kind.replace_version_references(service.spec, {old.id}, fresh.id)
+            update = control.UpdateServiceRequest(service_id=service.id, version=service.meta.version, spec=spec)
+            server._update_service(context, update)
+        return fresh.id, tuple(service.name for service in users)
 
     def _list_configs(self, context: Context, request: control.ListRequest) -> secrets_configs.ConfigList:
         found = sorted(self._server.state.configs.values(), key=lambda each: each.spec.annotations.name)

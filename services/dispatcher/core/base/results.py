@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
-
 from swarmbus.kit import errors
-from swarmbus.kit.model.ids import ENTROPY_BYTES, id_from_entropy
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.transaction import ConflictReason, Op, TxConflict, build_remove_op, build_update_op, create
@@ -19,13 +16,6 @@ class RequestResult(Value, frozen=True, kw_only=True):
 
     ops: tuple[Op, ...] = ()
     obj: Object | None = None
-
-
-def derive_object_id(object_type: str, request_id: str, fresh_id: str) -> str:
-    """Return the ID for a new object. It is derived from the request ID, if any, so that retries are idempotent."""
-    if not request_id:
-        return fresh_id
-    return id_from_entropy(hashlib.sha256(f"{object_type}/{request_id}".encode()).digest()[:ENTROPY_BYTES])
 
 
 def build_idempotent_create(existing: Object | None, obj: Object) -> RequestResult:

@@ -11,11 +11,10 @@ from swarmbus.dispatcher.core.base.results import (
     build_removal_result,
     build_update_result,
     check_version,
-    derive_object_id,
 )
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Problem, reject
 from swarmbus.kit.model.extensions import LEASES_KIND, OPERATIONS_KIND, ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.ids import ExtensionId, ResourceId
+from swarmbus.kit.model.ids import ExtensionId, ResourceId, derive_object_id
 from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import Annotations

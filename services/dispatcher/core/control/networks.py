@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.allocator.networks import build_ingress_network
 from swarmbus.dispatcher.core.allocator.subnet_pools import PoolsExhausted, allocate_ipam_ranges
 from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name, format_name_list
-from swarmbus.dispatcher.core.base.results import RequestResult, build_removal_result, derive_object_id
+from swarmbus.dispatcher.core.base.results import RequestResult, build_removal_result
 from swarmbus.kit.errors import AlreadyExists, Dependents, Details, FailedPrecondition, NotFound, Problem, reject
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
-from swarmbus.kit.model.ids import NetworkId, TaskId
+from swarmbus.kit.model.ids import NetworkId, TaskId, derive_object_id
 from swarmbus.kit.model.networking.network_rules import OVERLAY, WITHOUT_ENGINE
 from swarmbus.kit.model.networking.subnets import contains_address, find_overlapping_subnets
 from swarmbus.kit.model.objects import Network

@@ -17,7 +17,6 @@ from swarmbus.dispatcher.core.base.results import (
     build_idempotent_create,
     build_update_result,
     check_version,
-    derive_object_id,
 )
 from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_stack_history
 from swarmbus.dispatcher.core.control.filters import matches_filters
@@ -37,7 +36,7 @@ from swarmbus.dispatcher.core.versions.specs import list_unstored_templates
 from swarmbus.kit.errors import Dependents, Details, FailedPrecondition, InvalidArgument, Problem, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.ids import SecretId
+from swarmbus.kit.model.ids import SecretId, derive_object_id, derive_version_id
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
@@ -175,7 +174,7 @@ def rotate_secret_or_config(
     skipped: Container[str] = (),
 ) -> tuple[RequestResult, tuple[str, ...]]:
     """Return the writes that create a new version and update the services that use it, and those services' names."""
-    version_id = derive_object_id(f"{kind.noun}/rotate", request_id, fresh_id)
+    version_id = derive_version_id(kind.noun, request_id, fresh_id)
     known = kind.all(view).get(version_id)
     if known is not None:
         users = [each for each in view.services.values() if version_id in kind.used_by(each.spec)]

@@ -8,13 +8,7 @@ from functools import cache
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task
-from swarmbus.dispatcher.core.base.results import (
-    ENVELOPE_BYTES,
-    RequestResult,
-    build_removal_result,
-    check_version,
-    derive_object_id,
-)
+from swarmbus.dispatcher.core.base.results import ENVELOPE_BYTES, RequestResult, build_removal_result, check_version
 from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_system_task_rules
 from swarmbus.dispatcher.core.control.certificate_orders import acme_setup_problems, too_many_orders
 from swarmbus.dispatcher.core.control.networks import (
@@ -69,7 +63,7 @@ from swarmbus.kit.messages.control import (
     UpdateServiceRequest,
 )
 from swarmbus.kit.messages.store import RaftStatus
-from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.ids import ServiceId, derive_object_id
 from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_running
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus

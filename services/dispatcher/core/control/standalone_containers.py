@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.networks import find_network, validate_network_attachments
 from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit
 from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task
@@ -25,7 +25,7 @@ from swarmbus.kit.messages.standalone_containers import (
     DetachContainer,
 )
 from swarmbus.kit.model import specs
-from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.ids import NodeId, ServiceId, derive_object_id
 from swarmbus.kit.model.networking.network_drivers import describe_unsupported_nodes, is_overlay
 from swarmbus.kit.model.networking.network_rules import check_task_networks
 from swarmbus.kit.model.objects import JobStatus, Network, NetworkAddresses, Service, Task

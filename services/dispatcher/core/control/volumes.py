@@ -16,10 +16,9 @@ from swarmbus.dispatcher.core.base.results import (
     build_removal_result,
     build_update_result,
     check_version,
-    derive_object_id,
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem, reject
-from swarmbus.kit.model.ids import VolumeId
+from swarmbus.kit.model.ids import VolumeId, derive_object_id
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.paused_activities import may_have_original_data, with_original_data
 from swarmbus.kit.model.problems import Problems

@@ -227,7 +227,7 @@ def _find_abandoned_tasks(context: IssueContext, service: Service) -> Iterator[T
             and not (is_job(service.spec) and any(task.status.state is TaskState.COMPLETE for task in tasks))
             and is_slot_eligible(view, service, key)
             and not may_restart(view, tasks[-1], tasks, context.now)
-            and not any(part.was_job_rolled_back(context, service) for part in load_parts(HealthPart))
+            and not any(part.was_job_left_behind(context, service) for part in load_parts(HealthPart))
         ):
             yield tasks[-1]
 

@@ -1,7 +1,7 @@
 """Deploys the commit of a ``git push``, as ``swarmctl deploy`` does for a directory.
 
 Invariants: Git skips a push of the advertised commit, so a commit is advertised only if exactly that code runs. Unless
-it is forced, a push contains the last deployed commit, and the leader rejects it if another release has started since.
+it is forced, a push contains the last deployed commit. That is checked again whenever another release gets ahead of it.
 """
 
 from __future__ import annotations
@@ -63,9 +63,7 @@ class Push:
         self.remote = remote
         self.app = app
         self.object_format = self._query("rev-parse", "--show-object-format")
-        self._latest = 0
-        self._base: Release | None = None
-        """The release whose commit the push must contain."""
+        self._has_base = False
 
     def _query(self, *args: str) -> str:
         with suppress(GitError):
@@ -79,12 +77,10 @@ class Push:
         """Return the commit that needs no deployment, or an empty string."""
         history = await context.client.releases.list(self.app)
         images = {each.name: each.spec.task.container.image for each in await list_stack_services(context, self.app)}
-        self._latest = history[-1].number if history else 0
-        failed = {ReleaseState.FAILED, ReleaseState.ROLLING_BACK}
-        base = find_current_release([x for x in history if x.state not in failed and (images or x.state.is_active)])
-        if base is None or not base.commit:
+        base = _find_base(history, is_deployed=bool(images))
+        if base is None:
             return ""
-        self._base = base
+        self._has_base = True
         is_intact = all(images.get(name) == image for name, image in base.images.items() if name not in base.one_time)
         is_live = is_intact and base.state is ReleaseState.SUCCEEDED and base is find_current_release(history)
         if not is_live or base.is_dirty or (len(base.commit) == 64) != (self.object_format == "sha256"):
@@ -106,8 +102,14 @@ class Push:
         # Git compared each lease with the advertised commit. Without one, it accepts a lease for an absent branch.
         has_lease = any(each.startswith(f"{target}:") for each in options["cas"])
         is_forced = name != source and not has_lease
-        if self._base and not is_forced and f"{target}:{self._base.commit}" not in options["cas"]:
-            self._check_fast_forward(self._base, commit)
+
+        async def check_history() -> None:
+            history = await context.client.releases.list(self.app)
+            base = _find_base(history, is_deployed=bool(await list_stack_services(context, self.app)))
+            if base and not is_forced and f"{target}:{base.commit}" not in options["cas"]:
+                self._check_fast_forward(base, commit)
+
+        await check_history()
         refspec = target.removeprefix("refs/heads/") if name == target else f"{name}:{target}"
         force = ["--force-with-lease"] * has_lease + ["--force"] * is_forced
 
@@ -121,11 +123,11 @@ class Push:
 
         has_setup = flags.setup == "true"
         offer = SetupOffer(is_accepted=has_setup, commands=DeployCommands(format_command("setup"), format_command()))
-        settings = replace(create_options(flags), environment={}, follows=None if is_forced else self._latest)
+        settings = replace(create_options(flags), environment={})
         if settings.build == "auto":
             settings = replace(settings, build="prefer-cluster")
         drop = format_command("drop-settings")
-        pusher = Pusher(detect_app_origin(Path()), self._base is not None, flags.drop_settings, drop)
+        pusher = Pusher(detect_app_origin(Path()), self._has_base, flags.drop_settings, drop, check_history)
         context.output.on_interrupt = "interrupted: no service was changed"
         async with open_commit(
             context, self.app, CommitSource(self._repository, commit, flags.path), pusher
@@ -143,6 +145,13 @@ class Push:
             remedy = "run `git fetch --unshallow`" if is_shallow else "merge that commit from your shared repository"
             error.add_note(f"{remedy}, or replace that code with --force")
             raise error
+
+
+def _find_base(history: Sequence[Release], *, is_deployed: bool) -> Release | None:
+    """Return the release whose commit a push must contain."""
+    failed = {ReleaseState.FAILED, ReleaseState.ROLLING_BACK}
+    base = find_current_release([x for x in history if x.state not in failed and (is_deployed or x.state.is_active)])
+    return base if base is not None and base.commit else None
 
 
 def _parse_options(options: Sequence[str]) -> argparse.Namespace:

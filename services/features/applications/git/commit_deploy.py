@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import posixpath
 import shlex
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -63,6 +63,8 @@ class Pusher(NamedTuple):
     """Whether the commit's history, or the user, confirms that it belongs to the deployed application."""
     drops_settings: bool
     drop_command: str
+    check_history: Callable[[], Awaitable[None]]
+    """Raises an error unless the commit may replace the one that is deployed now."""
 
 
 async def deploy_commit(context: Context, app: str, source: CommitSource) -> int:
@@ -134,7 +136,7 @@ async def open_commit(
         origin = origin._replace(subdirectory=path, location=f"{origin.location}/{path}")
     try:
         async with check_out(source.repository, source.commit, path, app, is_trusted=pusher is not None) as root:
-            check = partial(_check_stack, context, root / path, last, pusher)
+            check = partial(_check_stack, context, root / path, pusher)
             yield Checkout(root, path, origin, pusher is not None and pusher.is_same_app, check)
     except SwarmError as error:
         problems = (Problem(**{k: hide_checkout(v) for k, v in asdict(x).items()}) for x in error.details.problems)
@@ -158,16 +160,17 @@ async def _fetch_source_plan(context: Context, app: str) -> ReleasePlan:
 async def _check_stack(
     context: Context,
     directory: Path,
-    last: ReleasePlan,
     pusher: Pusher | None,
     file: StackFile,
     existing: Sequence[Service],
 ) -> None:
     _check_paths(file, is_trusted=pusher is not None)
+    if pusher is not None:
+        await pusher.check_history()
     if not existing or (pusher and pusher.drops_settings):
         return
     app, current = file.name, {each.name: each.spec for each in existing}
-    stored = await fetch_variables(context.client, app)
+    stored, last = await fetch_variables(context.client, app), await _fetch_source_plan(context, app)
     lost, hints = list(list_lost_data(file, current, stored)), []
     if not last.commit_path:
         absent, committed = await asyncio.to_thread(_compare_definitions, directory, last, file)

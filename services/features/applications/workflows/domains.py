@@ -15,7 +15,7 @@ from swarmbus.features.applications.workflows.app_lookup import fetch_app_proces
 from swarmbus.features.applications.workflows.checks.allowed_hosts import append_host
 from swarmbus.features.applications.workflows.derived_variables import fetch_derivations, find_site_service
 from swarmbus.features.applications.workflows.settings import change_settings
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment, in_turn
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT
 from swarmbus.kit.model.networking.ingress import ANY, get_acme_hosts_by_secret, get_routed_hostnames
@@ -41,6 +41,7 @@ async def fetch_site(context: Context, app: str) -> Service:
     return site
 
 
+@in_turn
 async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str]) -> bool:
     """Serve a site at these hosts over HTTPS. If necessary, the leader selects the default ACME server."""
     context, hosts = deployment.context, list(dict.fromkeys(map(parse_domain, hosts)))
@@ -63,6 +64,7 @@ async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str]) ->
     return is_changed
 
 
+@in_turn
 async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str]) -> bool:
     context, hosts = deployment.context, list(dict.fromkeys(map(parse_domain, hosts)))
     site, variables = await fetch_site(context, app), await _fetch_for_change(context, app)
@@ -89,6 +91,7 @@ async def remove_unserved_domains(context: Context, app: str, hosts: Sequence[st
     return is_stored
 
 
+@in_turn
 async def set_maintenance(deployment: Deployment, app: str, on: bool) -> bool:
     """Make gateways respond to the site's requests with status 503, or stop that. Its tasks keep running."""
     site = await fetch_site(deployment.context, app)

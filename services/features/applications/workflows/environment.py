@@ -1,27 +1,31 @@
 """Changes an application's environment variables, and updates its processes. Used by ``swarmctl env``.
 
-Invariant: the variables are stored before any process is updated, so repeating an interrupted command finishes the
-update.
+Invariant: a command that is rejected stores nothing.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from swarmbus.features.applications.core.declared_paths import parse_paths
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
-from swarmbus.features.releases.records import ReleasePlan, ReleaseState, ReleaseStep, find_current_release
+from swarmbus.features.releases.records import ReleaseState, ReleaseStep, find_current_release
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import predict_release, release_changes
+from swarmbus.features.releases.workflows.deploying.variable_changes import (
+    can_release,
+    check_planned,
+    predict_release,
+    release_changes,
+)
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.app_sharing import names_loopback_server
-from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.app_directories import PATH_VARIABLES, PERSISTENT_PATHS
+from swarmbus.kit.model.validation.list_limits import LONG_LISTS
 from swarmbus.kit.model.workloads.app_variables import (
     DISABLE_FROZEN_LOCKFILE,
     FIXED_PORT,
@@ -44,8 +48,8 @@ from swarmbus.operations.variables_record import (
     AppVariables,
     add_variables,
     apply_changes,
-    invert_changes,
-    update_variables,
+    fetch_variables,
+    store_changes,
 )
 
 VARIABLE_BYTES_MAX: Final = (128 << 10) - 1
@@ -75,62 +79,61 @@ async def change_variables(
     Processes that fail are recorded in ``deployment.failures``. With ``expected``, raises Conflict and stores nothing
     if the application has other variables than those.
     """
-    context, note = deployment.context, deployment.context.output.print_to_stderr
     check_variables(changes)
+    return await deployment.take_turn(app, partial(_change_variables, deployment, app, changes, expected))
+
+
+async def _change_variables(deployment: Deployment, app: str, changes: Changes, expected: AppVariables | None) -> bool:
+    context, note = deployment.context, deployment.context.output.print_to_stderr
+    context.output.on_interrupt = "interrupted: no service was changed"
     processes = await list_app_processes(context, app)
     if not processes:
         await _check_name_is_app(context, app)
-    is_admin = (await context.client.whoami()).role is UserRole.ADMIN
+    is_admin = await context.is_admin()
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
-
     stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
-    is_retry = False
-
-    def change(old: AppVariables) -> AppVariables:
-        nonlocal is_retry
-        new = apply_changes(old, stored)
-        # A retry finds its own changes if another client has already built on them.
-        if expected is not None and old != expected and not (is_retry and new == old):
-            raise make_outdated_error(app)
-        is_retry = True
-        for process in processes:
-            add_variables(process.spec, new, admin_only)  # Reject the change before it is stored.
-        return new
-
-    old, _ = await update_variables(context.client, app, change, is_admin=is_admin)
+    old = await fetch_variables(context.client, app)
+    if expected is not None and old != expected:
+        raise make_outdated_error(app)
+    new = apply_changes(old, stored)
+    planned = [(process, add_variables(process.spec, new, admin_only)) for process in processes]
+    _check_count(old, new)
+    if processes:
+        await check_planned(context, app, planned)
     _report_changes(context, app, old, changes)
+    if processes and not _is_deferred(context, changes, processes) and await can_release(context, app, planned):
+        await release_changes(deployment, app, _format_source(changes), old, stored, planned)
+        return True
+    current = find_current_release(await context.client.releases.list(app))
+    if processes and current is not None and current.state is ReleaseState.SUCCEEDED:
+        # With a release, a rollback undoes these changes instead of code that works.
+        await release_changes(deployment, app, _format_source(changes), old, stored, ())
+    else:
+        await store_changes(context.client, app, stored)
     if not processes:
         note(f"{app} is not deployed yet; its first deployment will use these variables")
-        return False
+    return False
+
+
+def _check_count(old: AppVariables, new: AppVariables) -> None:
+    """Raise InvalidArgument for variables that every later deployment would be rejected for."""
+    if len(new.environment) > max(LONG_LISTS["env"], len(old.environment)):
+        raise InvalidArgument.at(
+            "variables", f"must have at most {LONG_LISTS['env']} values", str(len(new.environment))
+        )
+
+
+def _is_deferred(context: Context, changes: Changes, processes: Sequence[Service]) -> bool:
+    """Return whether only a deployment applies the changes, and name those that wait for one."""
+    note = context.output.print_to_stderr
     if _needs_build(changes, processes):
         note(_NEEDS_BUILD)
-        await _record_deferred_changes(deployment, app, old, changes)
-        return False
+        return True
     if RELEASE_COMMAND in changes:
         note(f"the change to {RELEASE_COMMAND} takes effect at the next `swarmctl deploy`")
     if PERSISTENT_PATHS in changes:
         note(f"{PERSISTENT_PATHS} takes effect at the next `swarmctl deploy`")
-    if changes and changes.keys() <= _DEPLOY_VARIABLES:
-        await _record_deferred_changes(deployment, app, old, changes)
-        return False
-
-    async def plan_specs(variables: AppVariables) -> list[tuple[Service, ServiceSpec]]:
-        return [(x, add_variables(x.spec, variables)) for x in await list_app_processes(context, app)]
-
-    if not (is_released := await release_changes(deployment, app, _format_source(changes), old, changes, plan_specs)):
-        await _record_deferred_changes(deployment, app, old, changes)
-    return is_released
-
-
-async def _record_deferred_changes(deployment: Deployment, app: str, old: AppVariables, changes: Changes) -> None:
-    """Record a release without steps, so that a rollback undoes these changes instead of code that works."""
-    context = deployment.context
-    current = find_current_release(await context.client.releases.list(app))
-    if current is not None and current.state is ReleaseState.SUCCEEDED:
-        previous = invert_changes(old, changes, is_admin=await context.is_admin())
-        await deployment.release(
-            ReleasePlan(stack=app, source=_format_source(changes), is_app=True, previous_variables=previous)
-        )
+    return bool(changes) and changes.keys() <= _DEPLOY_VARIABLES
 
 
 def _format_source(changes: Changes) -> str:
@@ -152,7 +155,8 @@ async def predict_steps(
     if _needs_build(changes, processes):
         context.output.print_to_stderr(_NEEDS_BUILD)
         return ()
-    return () if changes.keys() <= _DEPLOY_VARIABLES else await predict_release(context, app, processes, new)
+    planned = [(process, add_variables(process.spec, new)) for process in processes]
+    return () if changes.keys() <= _DEPLOY_VARIABLES else await predict_release(context, app, planned)
 
 
 def list_deferred_names(changes: Changes, processes: Sequence[Service]) -> list[str]:

@@ -5,10 +5,11 @@ Invariant: an admin-only process receives only an image and a command that no op
 
 from __future__ import annotations
 
+from functools import partial
+
 from swarmbus.client.images import with_image
 from swarmbus.features.applications.core.promotion import Processes, list_missing_paths, promote_processes, with_build
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
-from swarmbus.features.applications.workflows.settings import check_not_deploying
 from swarmbus.features.releases.records import ReleasePlan, ReleaseState, find_current_release
 from swarmbus.features.releases.workflows.deploying.build_release import release_build
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
@@ -27,16 +28,19 @@ from swarmbus.operations.variables_record import fetch_variables
 
 async def promote_app(deployment: Deployment, source: str, target: str) -> None:
     """Release the build of ``source`` to ``target``. Processes that fail are recorded in ``deployment.failures``."""
-    context = deployment.context
     if source == target:
         raise InvalidArgument.at("--to", "must be another application than the one that has the build", target)
+    await deployment.take_turn(target, partial(_promote_app, deployment, source, target))
+
+
+async def _promote_app(deployment: Deployment, source: str, target: str) -> None:
+    context = deployment.context
     existing = await list_stack_services(context, target)
     if not (current := {x.name.removeprefix(f"{target}_"): x.spec for x in existing if is_app_process(x.spec)}):
         raise FailedPrecondition(
             f"cannot promote to {target}: it isn't deployed, or you have no access to it",
             hint=f"deploy it once from its directory, with `swarmctl deploy --name {target}`",
         )
-    await check_not_deploying(context, target)
     build, release, is_trusted = await _fetch_build(context, source, target, current)
     # A command from the variable belongs to its application, and not to the build.
     if is_own := await _runs_release_variable(context, source, build):

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from swarmbus.features.releases.records import ReleasePlan, ReleaseState, find_current_release
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.records import ReleasePlan, find_current_release
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment, in_turn
 from swarmbus.features.releases.workflows.deploying.process_changes import plan_process_changes, release_process_changes
-from swarmbus.kit.errors import Conflict, FailedPrecondition, NotFound
+from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges
@@ -23,6 +23,7 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import AUTO, ServiceSize, list_spec_notices, with_forced_update
 
 
+@in_turn
 async def change_settings(
     deployment: Deployment, app: str, source: str, changes: Changes, *, unapproved: Collection[str] = ()
 ) -> bool:
@@ -33,7 +34,6 @@ async def change_settings(
     """
     context = deployment.context
     is_admin = await context.is_admin()
-    await check_not_deploying(context, app)
     processes = await list_lasting_processes(context, app)
     old = await variables_record.fetch_variables(context.client, app)
     stored = VariableChanges(values=dict(changes), unapproved=tuple(unapproved if is_admin else changes))
@@ -49,12 +49,12 @@ async def change_settings(
     return bool(plan.steps)
 
 
+@in_turn
 async def scale_app(deployment: Deployment, app: str, replicas: Mapping[str, int | ServiceSize]) -> bool:
     """Set the number of tasks of these process types, or their autoscaling range. Return False if they already have it."""
     context, specs = deployment.context, []
     wanted = {name: ServiceSize(x) if isinstance(x, int) else x for name, x in replicas.items()}
     processes = await _select_processes(context, app, wanted) if wanted else []
-    await check_not_deploying(context, app)
     current = find_current_release(await context.client.releases.list(app))
     deployed = None if current is None else (await context.client.releases.get(app, current.number)).plan
     for process, size in zip(processes, wanted.values(), strict=True):
@@ -96,12 +96,12 @@ def _with_size(spec: ServiceSpec, size: ServiceSize) -> ServiceSpec:
     return with_replica_range(spec, spec.autoscale.min_replicas, spec.autoscale.max_replicas)
 
 
+@in_turn
 async def restart_app(deployment: Deployment, app: str, processes: Sequence[str] = ()) -> None:
     """Replace the tasks of these process types, or of all, with a rolling update."""
     selected = await _select_processes(deployment.context, app, dict.fromkeys(processes))
     if not (running := [each for each in selected if each.spec.mode != Replicated(replicas=0)]):
         raise FailedPrecondition(f"cannot restart {', '.join(processes) or app}: it has no replicas")
-    await check_not_deploying(deployment.context, app)
     specs = [with_forced_update(each.spec) for each in running]
     await _release_specs(deployment, app, " ".join(("app restart", *processes)), running, specs)
 
@@ -126,13 +126,3 @@ async def _select_processes(context: Context, app: str, types: Collection[str]) 
     if unknown := [name for name in types if name not in known]:
         raise NotFound(f"{app} has no long-running process {unknown[0]!r}; available processes: {', '.join(known)}")
     return [known[name] for name in types or known]
-
-
-async def check_not_deploying(context: Context, app: str) -> None:
-    """Raise Conflict during a deployment, whose remaining steps or rollback a changed service would stop."""
-    for each in await context.client.releases.list(app):
-        if not each.is_partial and each.state in {ReleaseState.DEPLOYING, ReleaseState.ROLLING_BACK}:
-            raise Conflict(
-                f"release {each.number} of {app} is in progress, so nothing was changed",
-                hint=f"try again when `swarmctl stack history {app}` shows its outcome",
-            )

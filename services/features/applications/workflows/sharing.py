@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.features.applications.core.sharing import list_obstacles, put_objects, select_database_objects
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment, in_turn
 from swarmbus.features.releases.workflows.deploying.sharing import release_sharing
 from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
 from swarmbus.kit.errors import Conflict, FailedPrecondition, NotFound, PermissionDenied
@@ -47,6 +47,7 @@ OLD_TASKS_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.25
 
 
+@in_turn
 async def share_app(deployment: Deployment, app: str) -> bool:
     """Share an application, and return whether that started a release. Its failures are in ``deployment``.
 

@@ -7,7 +7,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.results import derive_object_id
 from swarmbus.features.databases.core.attaching import list_attached_databases
 from swarmbus.features.databases.core.definitions import get_app_secret_name, parse_database
 from swarmbus.features.databases.core.logins import format_login_template
@@ -15,6 +14,7 @@ from swarmbus.features.databases.core.specs import build_attachment, with_defini
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import APP_ROLE, Database, Engine
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.ids import derive_object_id
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.spec_edits import replace_container, replace_labels
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec

@@ -7,6 +7,7 @@ and rollback applies it again. A service outside any stack is only updated, and 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from swarmbus.features.databases.core import attaching
@@ -17,13 +18,11 @@ from swarmbus.features.databases.core.specs import read_database
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import release_changes
+from swarmbus.features.releases.workflows.deploying.variable_changes import can_release, check_planned, release_changes
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest
-from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.attachments import Attachment, AttachmentRequest, parse_requests
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
@@ -207,31 +206,35 @@ async def _change_requests(
     find_changes: Callable[[AppVariables], Mapping[str, str | None]],
     deployment: Deployment | None,
 ) -> bool:
-    """Store the changes to a stack's requests if the cluster would accept their result, and then release them."""
+    """Release the changes to a stack's requests. Return False if they wait for a deployment."""
+    own = deployment or Deployment(context, DeployOptions(name=stack), DeploymentObserver())
+    own.stack = stack
+    is_released = await own.take_turn(stack, partial(_release_requests, own, stack, source, find_changes))
+    if deployment is None and own.failures:
+        raise next(iter(own.failures.values()))
+    return is_released
+
+
+async def _release_requests(
+    deployment: Deployment, stack: str, source: str, find_changes: Callable[[AppVariables], Mapping[str, str | None]]
+) -> bool:
+    context = deployment.context
     note, is_admin = context.output.print_to_stderr, await context.is_admin()
     before = await fetch_variables(context.client, stack)
     changes = find_changes(before)
     stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
-
-    async def plan_specs(variables: AppVariables) -> list[tuple[Service, ServiceSpec]]:
-        return await _plan_specs(context, stack, variables, changes)
-
     after = apply_changes(before, stored)
-    planned = await plan_specs(after)
+    planned = await _plan_specs(context, stack, after, changes)
     added = parse_requests({key: value for key, value in changes.items() if value is not None})
     for request in added:
         await _check_new_request(context, stack, request, planned, is_admin=is_admin)
-    changed = [PlannedService(name=each.name, spec=spec) for each, spec in planned if spec != each.spec]
-    await context.client.services.check_deployment(
-        CheckDeploymentRequest(stack=stack, services=tuple(changed[:CHECKED_OBJECTS_MAX]))
-    )
+    await check_planned(context, stack, planned)
 
     def change(old: AppVariables) -> AppVariables:
         if old.requests != before.requests:
             raise FailedPrecondition(f"another command has changed the attachments of {stack}: try again")
         return apply_changes(old, stored)
 
-    old, _ = await update_variables(context.client, stack, change, is_admin=is_admin)
     for service, spec in planned:
         for line in attaching.describe_effects(spec, service.spec, after.environment):
             note(line)
@@ -243,21 +246,19 @@ async def _change_requests(
             if added
             else "no service changes"
         )
+    if not (planned and await can_release(context, stack, planned)):
+        await update_variables(context.client, stack, change, is_admin=is_admin)
         return False
-    own = deployment or Deployment(context, DeployOptions(name=stack), DeploymentObserver())
-    own.stack = stack
-    is_released = await release_changes(own, stack, source, old, changes, plan_specs)
-    if deployment is None and own.failures:
-        raise next(iter(own.failures.values()))
-    unaware = [each.service for each in own.status.settings if each.ignores_database]
-    if unaware and not own.failures and any(each.prefix == "DATABASE" for each in added):
+    await release_changes(deployment, stack, source, before, stored, planned)
+    unaware = [each.service for each in deployment.status.settings if each.ignores_database]
+    if unaware and not deployment.failures and any(each.prefix == "DATABASE" for each in added):
         # The attachment stays, because the code that reads the variable can't be deployed without it.
         raise FailedPrecondition(
             f"{unaware[0]} has DATABASE_URL, but Django's settings ignore it, and still store the data in SQLite",
             hint="use the variable in DATABASES, and deploy again; Heroku's template uses it after "
             f"`swarmctl env set {stack} DYNO=true`",
         )
-    return is_released
+    return True
 
 
 async def _check_new_request(
@@ -298,7 +299,6 @@ async def _plan_specs(
     for service, spec in zip(services, inputs.attach([*current.values()], declared), strict=True):
         links = list_attached_databases(service.spec)
         if inputs.list_requests(service.name, current.values()) or links != declared[service.name]:
-            # This release supersedes one of `env set`, so it must apply that command's variables too.
             complete = add_variables(spec, variables, admin_only) if is_app_process(spec) else spec
             planned.append((service, complete))
     return planned

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from swarmbus.features.releases.core.steps import after_rotations
 from swarmbus.features.releases.records import PlanAction, Release, ReleaseChange, ReleasePlan
 from swarmbus.kit.model.attachment_keys import is_variable_key
 from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
@@ -32,6 +33,7 @@ def summarize_plan(plan: ReleasePlan, current: Mapping[str, ServiceSpec]) -> tup
         names, routes = list(filter(is_variable_key, keys)), list(filter(None, map(describe_routing_entry, keys)))
         settings = (f"changed {_join(routes)}" if routes else "", _format_variables(names) if names else "")
         return (ReleaseChange(settings=tuple(filter(None, settings)) or ("changed attachments",)),)
+    current = {name: after_rotations(plan, spec) for name, spec in current.items()}
     found = (_compare(step.name, current.get(step.name), step.spec) for step in plan.all_steps)
     changes = sorted(filter(None, found), key=lambda each: not (each.old_image and each.image))
     if more := len(changes[CHANGES_MAX:]):

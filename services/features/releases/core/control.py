@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions.dropped_grants import list_unused_grants, revoke_stack_grants
 from swarmbus.dispatcher.core.permissions.protection import Protection
@@ -30,6 +30,8 @@ from swarmbus.features.releases.core.plan_validation import (
     without_known_logins,
 )
 from swarmbus.features.releases.core.sharing import finish_sharing, with_shared_origin
+from swarmbus.features.releases.core.steps import after_rotations
+from swarmbus.features.releases.core.verified_targets import with_verified_targets
 from swarmbus.features.releases.messages import (
     PACKED_PLAN_BYTES_MAX,
     ReleaseReply,
@@ -60,7 +62,7 @@ from swarmbus.features.releases.records import (
     is_active_release,
     is_same_deployment,
     pack_plan,
-    without_logins,
+    without_credentials,
 )
 from swarmbus.kit.errors import (
     Code,
@@ -73,7 +75,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.actors import split_actor
-from swarmbus.kit.model.ids import ExtensionId, ResourceId
+from swarmbus.kit.model.ids import ExtensionId, ResourceId, derive_object_id
 from swarmbus.kit.model.objects import Extension, Object, Resource, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.users import User, UserRole
@@ -136,6 +138,7 @@ def start_release(
         _check_may_supersede(state, plan, earlier)
     _check_active_limit(plan, earlier, operator)
     plan = plan if operator is None else without_known_logins(state, replace(plan, sharing=None))
+    plan = with_verified_targets(plan, earlier, operator)
     (actor, account), number = split_actor(by), _get_next_number(earlier)
     release = Release(id=release_id, stack=plan.stack, number=number, by=actor, account=account, started_at=now)
     if earlier:  # Only a user's own new deployment gives that user's next rollback something to undo.
@@ -200,7 +203,7 @@ def _build_record(state: StoreState, plan: ReleasePlan, release: Release, user_k
         one_time=rollback_targets.list_one_time_services(state, plan.stack),
     )
     restored = () if target is None or target.release.state.is_active else target.config_ids
-    content = msgspec.msgpack.encode((plan.file, without_logins(plan).specs), order="sorted")
+    content = msgspec.msgpack.encode((plan.file, without_credentials(plan).specs), order="sorted")
     return ReleaseRecord(
         release=release,
         user_key=user_key,
@@ -295,7 +298,8 @@ def _check_plan_is_current(state: StoreState, plan: ReleasePlan, earlier: Sequen
         service = state.find_service_by_name(step.name)
         if service is None or step.spec is None or get_stack_name(service) != plan.stack:
             continue
-        if not any(is_same_deployment(spec, service.spec) for spec in (step.old, step.spec) if spec is not None):
+        current = after_rotations(plan, service.spec)
+        if not any(is_same_deployment(spec, current) for spec in (step.old, step.spec) if spec is not None):
             raise concurrent_change_error(step.name, "created" if step.old is None else "changed")
 
 
@@ -386,7 +390,9 @@ def with_status(record: ReleaseRecord, status: ReleaseStatus, now: float) -> Rel
     )
     status = replace(status, errors=tuple(errors), warnings=_shorten(status.warnings[:_ERRORS_MAX]))
     if is_ended:
-        record = replace(record, packed_plan=pack_plan(without_logins(plan)), removed_logins=())
+        record = replace(record, packed_plan=pack_plan(without_credentials(plan)), removed_logins=())
+    elif plan.rotations and status.has_begun:
+        record = replace(record, packed_plan=pack_plan(replace(plan, rotations=())))
     return replace(record, release=release, status=status)
 
 
@@ -495,7 +501,7 @@ def _is_expired(resource: Resource, now: float) -> bool:
 
 
 def describe_release(state: StoreState, record: ReleaseRecord, operator: User | None) -> ReleaseReply:
-    plan, errors = without_logins(record.unpack_plan()), record.status.errors  # An active release has logins.
+    plan, errors = without_credentials(record.unpack_plan()), record.status.errors
     if operator is not None and not is_own_release(record, operator):
         plan, protection = replace(plan, backups=b""), Protection(state)
         # The file can have the values of secrets that no service of the stack mounts, such as a backup key.

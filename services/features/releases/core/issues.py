@@ -6,7 +6,6 @@ Invariant: such a release is an issue until a later release, a rollback, or an u
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from heapq import nlargest
 
 from msgspec.structs import replace
 
@@ -27,7 +26,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Resource, Service, get_stack_name
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.remedy import Remedy, get_remedy, suggest, swarmctl
-from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
+from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, is_unscheduled_job
 
 
 class _StackIndex:
@@ -144,10 +143,26 @@ def _get_change_time(context: IssueContext, service: Service) -> float:
     return max(template.meta.created_at, 0.0 if service.update_status is None else service.update_status.started_at)
 
 
-def was_job_rolled_back(context: IssueContext, service: Service) -> bool:
-    """Return whether a one-time service's stack was rolled back after its last change, which left it as it was."""
-    is_once = get_permitted_completion(service.spec) is Completion.ONCE
-    resources = context.compute_once(_StackIndex).releases.get(get_stack_name(service), ()) if is_once else ()
-    newest = (each.release for each in decode_releases(nlargest(1, resources, key=lambda each: each.meta.created_at)))
-    rollbacks = (each for each in newest if each.restores and each.state is ReleaseState.SUCCEEDED)
-    return any(service.meta.updated_at < each.started_at and service.name not in each.images for each in rollbacks)
+def was_job_left_behind(context: IssueContext, service: Service) -> bool:
+    """Return whether a one-time service has a version that the rest of its stack never got, or no longer runs."""
+    if get_permitted_completion(service.spec) is not Completion.ONCE:
+        return False
+    records = decode_releases(context.compute_once(_StackIndex).releases.get(get_stack_name(service), ()))
+    has_verified = False
+    for record in records:
+        release = record.release
+        if release.state is ReleaseState.SUCCEEDED:
+            has_verified = True
+            if release.restores and service.meta.updated_at < release.started_at and service.name not in release.images:
+                return True
+        has_failed = service.name in release.failed_services and service.meta.updated_at <= release.finished_at
+        if has_verified and has_failed and _stopped_at_jobs(record):
+            return True
+    return False
+
+
+def _stopped_at_jobs(record: ReleaseRecord) -> bool:
+    """Return whether a release changed only one-time jobs, which then kept it from changing its other services."""
+    steps = record.unpack_plan().steps
+    changed = (step for step in steps[: record.status.applied] if step.verb is not PlanAction.LEAVE)
+    return record.status.applied < len(steps) and all(step.spec and is_unscheduled_job(step.spec) for step in changed)

@@ -67,6 +67,7 @@ def validate_plan(state: StoreState, plan: ReleasePlan, operator: User | None) -
         ("plan.pruned", len(msgspec.msgpack.encode(plan.pruned)), PRUNED_BYTES_MAX, "bytes"),
         ("plan.public_hosts", len(plan.public_hosts), PUBLIC_HOSTS_MAX, "hosts"),
         ("plan.rotated", len(plan.rotated), STEPS_MAX, "objects"),
+        ("plan.rotations", len(plan.rotations), len(plan.rotated), "objects"),
         ("plan.runtimes", len(plan.runtimes), STEPS_MAX, "services"),
         ("plan.undoes", len(plan.undoes), 2 * PARTIAL_RELEASES_MAX, "releases"),
         ("plan.built", len(plan.built), STEPS_MAX, "services"),
@@ -78,6 +79,8 @@ def validate_plan(state: StoreState, plan: ReleasePlan, operator: User | None) -
         is_new = step.spec is not None and step.service_id is None
         if not is_new and (step.service_id is None or (step.verb is PlanAction.UPDATE and step.old is None)):
             raise InvalidArgument.at("plan.steps", "has a step without the service that it changes", step.name)
+    if not all(x.request_id and (x.secret is None) != (x.config is None) for x in plan.rotations):
+        raise InvalidArgument.at("plan.rotations", "must each have a request ID, and either a secret or a config")
     _check_list_limits(list(_iter_unstored_specs(state, plan)), operator)
     for name, spec in ((step.name, step.spec) for step in plan.all_steps if step.spec is not None):
         if spec.annotations.name != name or spec.annotations.labels.get(STACK_LABEL) != plan.stack:
@@ -149,6 +152,7 @@ def select_retained_configs(state: StoreState, plan: ReleasePlan, restored: Iter
     specs = (*plan.specs.values(), *plan.rollback_targets.values(), *replaced)
     named = {each.config_id for spec in specs for each in spec.task.container.configs}
     current = {each for each in named if each in state.configs and state.configs[each].superseded_by is None}
+    current |= {ConfigId(rotation.version_id) for rotation in plan.rotations}.difference(state.configs)
     return tuple(sorted(named & {*current, *list_used_configs(state, plan.stack), *restored}))
 
 

@@ -20,7 +20,6 @@ from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 
 PROGRESS_VERBS: dict[str, str] = {
-    "rotate": "rotating",
     PlanAction.CREATE: "creating",
     PlanAction.UPDATE: "updating",
     PlanAction.LEAVE: "unchanged",
@@ -55,6 +54,12 @@ def resolve_secret_and_config_ids(spec: ServiceSpec, ids: Mapping[tuple[str, str
         for use in container.configs
     )
     return replace_task(spec, container=replace(container, secrets=secrets, configs=configs))
+
+
+def after_rotations(plan: ReleasePlan, spec: ServiceSpec) -> ServiceSpec:
+    """Return a service's spec as the plan's rotations leave it."""
+    rotations = (rotation for rotation in plan.rotations if spec.annotations.name not in rotation.skipped)
+    return resolve_secret_and_config_ids(spec, {(each.noun, each.name): each.version_id for each in rotations})
 
 
 def starts_tasks(step: ReleaseStep) -> bool:

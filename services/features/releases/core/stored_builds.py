@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.results import RequestResult, derive_object_id
+from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.features.releases.build_records import PACKED_BYTES_MAX, BuildRecord
 from swarmbus.features.releases.core.control import REMOVED_MAX, list_records
@@ -21,7 +21,7 @@ from swarmbus.features.releases.records import RELEASE_STACK_LABEL, Release, dec
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.ids import ExtensionId, ResourceId
+from swarmbus.kit.model.ids import ExtensionId, ResourceId, derive_object_id
 from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations

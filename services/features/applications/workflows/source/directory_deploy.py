@@ -102,6 +102,9 @@ async def load_app_directory(
         with reading_only_from(checkout.root if checkout else None):
             return await load_app(directory, options, files, sources, checkout, reporting)
 
+    async def reload() -> StackFile:
+        return (await _load_and_report(context, load, printed))[0].file
+
     app, printed = await _load_and_report(context, load)
     if await offer.run(context, directory, app, options, is_dry_run=is_dry_run):
         # The stored variables can add a release process, volumes, and attachments.
@@ -114,7 +117,7 @@ async def load_app_directory(
         has_default_name=is_default,
         keeps_replicas=bool(app.programs),
     )
-    settings = app.settings._replace(hint_scope=scope)
+    settings = app.settings._replace(hint_scope=scope, reload=reload)
     if is_dry_run:  # A plan has no version, and `git status` can run the repository's filters.
         return app.file, settings
     source = f"{settings.source} at {await asyncio.to_thread(compute_version_name, directory, context.clock)}"
@@ -263,10 +266,11 @@ async def deploy_app(
     """Deploy the application of a directory. ``offer`` and ``files`` are as for ``load_app_directory``."""
     name = deployment.options.name or await asyncio.to_thread(_guess_app_name, directory, files)
     async with report_rejection(deployment, name):
+        follows = await deployment.wait_for_turn(name, is_deployment=True) if name else 0
         file, settings = await load_app_directory(
             deployment.context, directory, deployment.options, offer, files, checkout=checkout
         )
-        plan = await deployment.run(file, settings)
+        plan = await deployment.run(file, settings._replace(follows=follows))
     if deployment.options.wait and deployment.is_complete:
         offer.add_closing_notes(await list_migration_warnings(deployment.context, file.name, settings.hint_scope))
     return plan

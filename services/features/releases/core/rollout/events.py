@@ -100,6 +100,10 @@ class Resume(Struct, frozen=True):
     service: Service
 
 
+class Rotate(Struct, frozen=True):
+    """Applies the plan's rotations. Produces ``Written``."""
+
+
 class ApplyBackups(Struct, frozen=True):
     """Creates or updates the plan's backup jobs. Produces ``Written``."""
 
@@ -139,7 +143,7 @@ class Undo(Struct, frozen=True):
     status: ReleaseStatus
 
 
-Request = Observe | Apply | Resume | ApplyBackups | Prune | Explain | CheckSettings | Inspect | Undo
+Request = Observe | Rotate | Apply | Resume | ApplyBackups | Prune | Explain | CheckSettings | Inspect | Undo
 Action = (
     Save
     | Note

@@ -79,7 +79,9 @@ class ReleaseMachine:
         self.stack = StackProgress(plan, precedent, self._out, hosts or HostRules())
         first: dict[ReleaseState, Phase] = {
             ReleaseState.AWAITING_PROMOTION: phases.AwaitingPromotion(),
-            ReleaseState.DEPLOYING: phases.Measuring(EarlierRuns(plan)),
+            ReleaseState.DEPLOYING: (
+                phases.Rotating() if plan.rotations and not status.has_begun else phases.Measuring(EarlierRuns(plan))
+            ),
             ReleaseState.ROLLING_BACK: phases.Undoing(),
         }
         self._phase = first.get(status.state, phases.Ended())
@@ -116,6 +118,8 @@ class ReleaseMachine:
             case events.Written(service=service):
                 if isinstance(request, events.Apply):
                     self._on_applied(request.step, service)
+                elif isinstance(request, events.Rotate):
+                    self._phase = phases.Measuring(EarlierRuns(self._plan))
                 elif isinstance(request, events.ApplyBackups):
                     self._status = replace(self._status, has_backups=True)
             case events.Pruned(removed=removed):
@@ -182,6 +186,11 @@ class ReleaseMachine:
         match phase:
             case phases.AwaitingPromotion():
                 return self._await_promotion(fresh)
+            case phases.Rotating():
+                self._out.append(
+                    events.SetInterruptText("interrupted: secrets may have changed. Deploy again to continue")
+                )
+                return events.Rotate()
             case phases.Measuring():
                 return self._measure(phase, fresh)
             case phases.Probing():

@@ -17,6 +17,10 @@ class AwaitingPromotion(Struct, frozen=True):
     """A canary release is at a manual step."""
 
 
+class Rotating(Struct, frozen=True):
+    """The secrets and configs get their new versions."""
+
+
 class Measuring(Struct, frozen=True):
     """The version that runs before the release is read."""
 
@@ -69,6 +73,7 @@ class Ended(Struct, frozen=True):
 
 Active = (
     AwaitingPromotion
+    | Rotating
     | Measuring
     | Probing
     | AwaitingEarlierRuns

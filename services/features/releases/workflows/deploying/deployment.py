@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing, suppress
+from functools import partial, wraps
 from itertools import takewhile
-from typing import Final, NamedTuple
+from typing import Concatenate, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.client.images import with_image
 from swarmbus.features.releases.build_records import BuildRecord
 from swarmbus.features.releases.core.rollout.failures import decode_error
 from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH
@@ -25,12 +27,14 @@ from swarmbus.features.releases.records import (
     ReleaseStatus,
     ReleaseStep,
     check_is_latest,
+    get_latest_number,
     pack_plan,
 )
 from swarmbus.features.releases.workflows.deploying.app_files import check_app_files, check_directories_stay
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
 from swarmbus.features.releases.workflows.deploying.repeated_notices import hash_notice, select_new_notices
+from swarmbus.features.releases.workflows.deploying.turns import TURNS_MAX, wait_for_turn
 from swarmbus.features.releases.workflows.planning import apply
 from swarmbus.features.releases.workflows.planning.access import hash_inputs
 from swarmbus.features.releases.workflows.planning.build import (
@@ -50,16 +54,18 @@ from swarmbus.features.releases.workflows.planning.plan import (
     format_short_difference,
     manual_change_lines,
 )
-from swarmbus.features.releases.workflows.planning.planner import prepare_deployment
+from swarmbus.features.releases.workflows.planning.planner import DeploymentPlanner, prepare_deployment
 from swarmbus.features.releases.workflows.rollout.backup_steps import encode_backups
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.rollout.rollout import Rollout
+from swarmbus.features.releases.workflows.rollout.rotations import apply_rotations
 from swarmbus.features.releases.workflows.stack.build_history import collect_build_logs, save_builds
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.features.releases.workflows.stack.versions import parse_tag_version
-from swarmbus.kit.errors import Code, NotFound, SwarmError, Unimplemented
+from swarmbus.kit.errors import Code, Conflict, NotFound, SwarmError, Unimplemented
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.previous_release.unknown_fields import ignore_unknown_field
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState, UpdateState
@@ -68,16 +74,17 @@ from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.scaling_text import describe_promotion
+from swarmbus.kit.model.workloads.stack_expiry import StackEnd
 from swarmbus.operations.context import Context
 from swarmbus.operations.notices_part import print_deployment_notices
 from swarmbus.operations.reachability import Reachability, find_public_hosts
 from swarmbus.operations.stacks import list_stack_services, record_expiry
+from swarmbus.operations.variables_record import AppVariables, store_changes
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
 RECONNECT_S: Final = 60.0
 RECONNECT_PAUSE_S: Final = 0.5
-_WATCHED_STATES: Final = frozenset({ReleaseState.DEPLOYING, ReleaseState.ROLLING_BACK})
 
 _TIMESTAMP = re.compile(r"\d{8}-\d{6}$")
 
@@ -99,6 +106,10 @@ class SourceDeploySettings(NamedTuple):
     commit_path: str = ""
     notices: tuple[str, ...] = ()
     """The notices from before the build, which the next deployment omits."""
+    follows: int = 0
+    """The stack's latest release when the application was loaded."""
+    reload: Callable[[], Awaitable[StackFile]] | None = None
+    """Loads and checks the application again, because its stack depends on the services that run."""
 
     def format_source(self, tags: Iterable[str]) -> str:
         """Return ``source`` with the version in the images' tags if the two differ only in the timestamp."""
@@ -107,6 +118,29 @@ class SourceDeploySettings(NamedTuple):
         if len(versions) != 1 or _TIMESTAMP.sub("", min(versions)) != _TIMESTAMP.sub("", own):
             return self.source
         return f"{file} at {min(versions)}"
+
+
+class _Built(NamedTuple):
+    """The images of a deployment, which it keeps if it must plan again."""
+
+    file: StackFile
+    variables: AppVariables
+    programs: Programs
+    records: Sequence[BuildRecord]
+
+    def is_current(self, file: StackFile, variables: AppVariables) -> bool:
+        return file.builds == self.file.builds and variables.environment == self.variables.environment
+
+    def add_images(self, file: StackFile) -> StackFile:
+        tasks = {
+            spec.annotations.name: spec.task for spec in self.file.services if spec.annotations.name in file.builds
+        }
+
+        def add_image(spec: ServiceSpec) -> ServiceSpec:
+            task = tasks.get(spec.annotations.name)
+            return spec if task is None else with_image(spec, task.container.image, task.placement.platforms)
+
+        return replace(file, services=tuple(map(add_image, file.services)))
 
 
 class _EventReplay:
@@ -151,6 +185,8 @@ class Deployment:
         self.is_skipped = False
         """Whether a rollback started no release, because that could have undone another deployment."""
         self._reachability = Reachability(context, {})
+        self._follows: int | None = None
+        """During this deployment's turn, the number of the release that it follows."""
 
     @property
     def failures(self) -> dict[str, SwarmError]:
@@ -161,38 +197,103 @@ class Deployment:
     def is_complete(self) -> bool:
         return not self.status.errors and not self.status.awaiting_promotion
 
+    async def take_turn[ResultT](
+        self, stack: str, change: Callable[[], Awaitable[ResultT]], *, is_deployment: bool = False
+    ) -> ResultT:
+        """Call ``change`` once the stack's earlier releases have ended, and again if another one gets ahead of it."""
+        if self._follows is not None:
+            return await change()
+        number = self.number
+        for _ in range(TURNS_MAX):
+            self._follows = follows = await self.wait_for_turn(stack, is_deployment=is_deployment)
+            try:
+                return await change()
+            except Conflict:
+                history = await self.context.client.releases.list(stack)
+                if self.number != number or self.options.follows is not None or get_latest_number(history) == follows:
+                    raise
+            finally:
+                self._follows = None
+        raise Conflict(f"other commands kept changing {stack}, so nothing was deployed: try again")
+
+    async def wait_for_turn(self, stack: str, *, is_deployment: bool) -> int:
+        return await wait_for_turn(self.context, stack, self.options.timeout_s, is_deployment=is_deployment)
+
     async def run(self, file: StackFile, app: SourceDeploySettings | None = None) -> DeploymentPlan:
         """Deploy a stack, and return the plan that was applied."""
-        context, note, self.stack = self.context, self.context.output.print_to_stderr, file.name
-        context.output.on_interrupt = "interrupted: no service was changed"
-        file, end, planner = await prepare_deployment(context, file, self.options)
+        self.stack = file.name
+        self.context.output.on_interrupt = "interrupted: no service was changed"
+        built: _Built | None = None
+
+        async def deploy() -> DeploymentPlan:
+            nonlocal built
+            await self.check_is_current(file.name)
+            current = file
+            if app is not None and app.reload is not None and self._follows != app.follows:
+                current = await app.reload()
+            prepared, end, planner = await prepare_deployment(self.context, current, self.options)
+            earlier = await list_stack_services(self.context, file.name, with_retained=True)  # Databases are retained.
+            if built is None or not built.is_current(prepared, planner.snapshot.variables):
+                plan, built = await self._build(prepared, planner, app)
+                prepared = built.add_images(prepared)
+                if prepared.builds or app is not None:
+                    plan = await planner.refresh_plan(plan, prepared, exclusive=app is not None)
+            else:
+                prepared = built.add_images(prepared)
+                plan = await self._plan(prepared, planner, app, built.programs)
+            await self.check_is_current(file.name)
+            plan, release = await self._apply(prepared, end, planner, plan, app, built)
+            if end is None and not release.backups:
+                await print_deployment_notices(self.context, file.name, earlier)
+            # After a failed or incomplete deployment, remove no objects, because the previous version may need them.
+            return self._with_pruned(plan, release) if self.is_complete else plan
+
+        return await self.take_turn(file.name, deploy, is_deployment=True)
+
+    async def _plan(
+        self, file: StackFile, planner: DeploymentPlanner, app: SourceDeploySettings | None, programs: Programs
+    ) -> DeploymentPlan:
+        """Return the plan, and show its changes."""
+        plan = await planner.build_plan(file)
+        if not self.options.drops_settings:
+            await check_directories_stay(self.context, file.name, plan.steps)
+        if app is not None:
+            await self._print_summary(file, app, plan, programs)
+        for line in format_access(plan, only_new=True):
+            self.context.output.print_to_stderr(line)
+        return plan
+
+    async def _build(
+        self, file: StackFile, planner: DeploymentPlanner, app: SourceDeploySettings | None
+    ) -> tuple[DeploymentPlan, _Built]:
+        """Build and upload the images. The plan precedes the upload, so that a rejected deployment uploads nothing."""
+        context = self.context
         await check_may_upload(context, file)
         await warn_about_files(context, file.builds)
-        await self.check_is_current(file.name)
-        earlier = await list_stack_services(context, file.name, with_retained=True)  # Databases are retained.
         existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
+        variables = planner.snapshot.variables
         async with (
             collect_build_logs(context, file.name) as logs,
-            package_apps(
-                context, file, existing.values(), planner.snapshot.variables, self.options, scope, logs=logs
-            ) as programs,
+            package_apps(context, file, existing.values(), variables, self.options, scope, logs=logs) as programs,
         ):
-            # Plan before uploading, so that a rejected deployment uploads nothing.
-            plan = await planner.build_plan(
-                replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
-            )
-            if not self.options.drops_settings:
-                await check_directories_stay(context, file.name, plan.steps)
-            if app is not None:
-                await self._print_summary(file, app, plan, programs)
-            for line in format_access(plan, only_new=True):
-                note(line)
+            planned = replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
+            plan = await self._plan(planned, planner, app, programs)
             services = await build_and_push(
                 context, file.builds, file.services, programs, self.observer.build_log, options=self.options, logs=logs
             )
         file = replace(file, services=services)
-        if file.builds or app is not None:
-            plan = await planner.refresh_plan(plan, file, exclusive=app is not None)
+        return plan, _Built(file, variables, programs, pack_builds(file, programs, logs))
+
+    async def _apply(
+        self,
+        file: StackFile,
+        end: StackEnd | None,
+        planner: DeploymentPlanner,
+        plan: DeploymentPlan,
+        app: SourceDeploySettings | None,
+        built: _Built,
+    ) -> tuple[DeploymentPlan, ReleasePlan]:
+        context, note, programs = self.context, self.context.output.print_to_stderr, built.programs
         await check_app_files(context, plan.steps, may_drop=self.options.drops_settings)
         for remark in plan.remarks:
             note(f"warning: {remark}")
@@ -204,7 +305,8 @@ class Deployment:
             await provider.apply()
             plan = await apply.with_provided_ids(context, plan)
         await self.check_is_current(file.name)
-        before, plan = plan, await apply.apply_stack_resources(context, file, plan)
+        before = plan
+        plan, rotations = await apply.apply_stack_resources(context, file, plan)
         await self._report_warnings(plan)
         plan = await apply.with_failed_jobs(context, plan)
         rotated = [each for each in plan.payloads if each.verb == "rotate"]
@@ -216,6 +318,7 @@ class Deployment:
             file="---\n".join(text if text.endswith("\n") else f"{text}\n" for _, text in file.sources),
             steps=to_release_steps(plan.steps),
             rotated=tuple(f"{each.noun} {each.name}" for each in rotated),
+            rotations=rotations,
             rollback_targets=await _find_rollback_targets(context, before, rotated),
             built=tuple(file.builds),
             input_digests=tuple(hash_inputs(file)),
@@ -230,12 +333,9 @@ class Deployment:
             backups=encode_backups(file),
             pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
-        await self._start(release, pack_builds(file, programs, logs))
+        await self._start(release, built.records)
         await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
-        if end is None and not release.backups:
-            await print_deployment_notices(context, file.name, earlier)
-        # After a failed or incomplete deployment, remove no objects, because the previous version may need them.
-        return self._with_pruned(plan, release) if self.is_complete else plan
+        return plan, release
 
     def _with_pruned(self, plan: DeploymentPlan, release: ReleasePlan) -> DeploymentPlan:
         """Return the plan without the removals of the objects that the release had to leave."""
@@ -246,9 +346,12 @@ class Deployment:
         return replace(plan, payloads=tuple(payloads))
 
     async def check_is_current(self, stack: str) -> None:
-        """Raise Conflict if the options expect another latest release. The leader checks that again."""
-        if self.options.follows is not None:
-            check_is_latest(self.options.follows, await self.context.client.releases.list(stack))
+        """Raise Conflict if the options or the turn expect another latest release. The leader checks that again."""
+        if (follows := self._get_follows()) is not None:
+            check_is_latest(follows, await self.context.client.releases.list(stack))
+
+    def _get_follows(self) -> int | None:
+        return self._follows if self.options.follows is None else self.options.follows
 
     async def _print_summary(
         self, file: StackFile, app: SourceDeploySettings, plan: DeploymentPlan, programs: Programs
@@ -285,14 +388,7 @@ class Deployment:
         context.output.on_interrupt = (
             f"interrupted: run `swarmctl stack history {plan.stack}` to see whether the release started"
         )
-        started = None
-        if len(msgspec.msgpack.encode(plan)) > PLAN_BYTES_MAX or len(pack_plan(plan)) > PACKED_PLAN_BYTES_MAX:
-            context.output.print_to_stderr(
-                "warning: the stack is too large to be recorded as a release, so this command must run until its end"
-            )
-        else:
-            with suppress(Unimplemented):  # The leader is in safe mode, for which 0.5.0 uses this error.
-                started = await context.client.releases.start(plan)
+        started = await self._submit(plan)
         if started is None:
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
         else:
@@ -316,6 +412,26 @@ class Deployment:
             context.output.print_to_stderr(f"warning: {stopped.message}")  # The failure determines the exit code.
         return self.status.applied == len(plan.steps)
 
+    async def _submit(self, plan: ReleasePlan) -> Release | None:
+        """Return the release that the leader runs, or None if this command must run it."""
+        context = self.context
+        if plan.variables is not None and not plan.steps:  # A release stores them with its first step.
+            await self.check_is_current(plan.stack)
+            await store_changes(context.client, plan.stack, plan.variables)
+            plan = replace(plan, variables=None, follows=self.options.follows)
+        with suppress(Unimplemented):  # The leader is in safe mode, for which 0.5.0 uses this error.
+            if _fits_in_record(plan):
+                with ignore_unknown_field("StartReleaseRequest.plan.rotations"):
+                    return await context.client.releases.start(plan)
+            if _fits_in_record(replace(plan, rotations=())):
+                context.output.on_interrupt = "interrupted: secrets may have changed. Deploy again to continue"
+                await apply_rotations(context, plan)
+                return await context.client.releases.start(replace(plan, rotations=()))
+            context.output.print_to_stderr(
+                "warning: the stack is too large to be recorded as a release, so this command must run until its end"
+            )
+        return None
+
     async def _check_reachability(self, plan: ReleasePlan) -> None:
         self._reachability = Reachability(self.context, plan.public_hosts)
         if not self.status.errors and any(each.endpoint.ports for each in plan.specs.values()):
@@ -336,7 +452,7 @@ class Deployment:
             watch_s=plan.watch_s if options.watch_s is None else options.watch_s,
             quiet=options.quiet,
             drops_protections=options.drops_settings,
-            follows=options.follows,
+            follows=self._get_follows(),
         )
 
     async def _with_check_path(self, plan: ReleasePlan) -> ReleasePlan:
@@ -377,7 +493,7 @@ class Deployment:
         def is_shown(event: ReleaseEvent) -> bool:
             return self.options.wait or not (event.is_verifying or (leaves_jobs and event.waits_for))
 
-        while self.status.state in _WATCHED_STATES:
+        while self.status.state.is_running:
             reply = await self._fetch_progress(release, cursor)
             cursor, self.status = reply.cursor, reply.status or self.status
             events = list(takewhile(is_shown, reply.events))
@@ -438,6 +554,22 @@ class Deployment:
         plan = replace(plan, by_hand=await find_manual_changes(self.context, plan))
         for line in manual_change_lines(plan, format_short_difference):
             note(f"warning: {line[2:]}")
+
+
+def in_turn[**Options, ResultT](
+    change: Callable[Concatenate[Deployment, str, Options], Awaitable[ResultT]],
+) -> Callable[Concatenate[Deployment, str, Options], Coroutine[None, None, ResultT]]:
+    """Make a change to the stack that its second argument names wait its turn. The change may be called again."""
+
+    @wraps(change)
+    async def run(deployment: Deployment, stack: str, /, *args: Options.args, **options: Options.kwargs) -> ResultT:
+        return await deployment.take_turn(stack, partial(change, deployment, stack, *args, **options))
+
+    return run
+
+
+def _fits_in_record(plan: ReleasePlan) -> bool:
+    return len(msgspec.msgpack.encode(plan)) <= PLAN_BYTES_MAX and len(pack_plan(plan)) <= PACKED_PLAN_BYTES_MAX
 
 
 def to_release_steps(steps: Iterable[ServiceStep]) -> tuple[ReleaseStep, ...]:

@@ -15,7 +15,6 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.operations.context import Context
-from swarmbus.operations.variables_record import store_changes
 from swarmbus.spec.field_differences import diff_specs
 from swarmbus.spec.stack.file import StackFile
 
@@ -63,7 +62,4 @@ async def release_process_changes(deployment: Deployment, plan: DeploymentPlan, 
         previous_variables=release.previous_variables or VariableChanges(values={}),
         watch_s=None if any(map(starts_tasks, steps)) else 0.0,
     )
-    if release.variables is not None and not release.steps:
-        await store_changes(deployment.context.client, plan.stack, release.variables)
-        release = replace(release, variables=None)
     await deployment.release(release)

@@ -1,4 +1,4 @@
-"""Applies a deployment plan through the client: the stack's networks, secrets, configs, and services."""
+"""Prepares a plan for its release: creates the objects that no service uses yet, and inserts the IDs of new versions."""
 
 from __future__ import annotations
 
@@ -11,15 +11,14 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.releases.core.steps import PROGRESS_VERBS, resolve_secret_and_config_ids
-from swarmbus.features.releases.records import PlanAction
+from swarmbus.features.releases.records import PlanAction, PlannedRotation
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
-from swarmbus.features.releases.workflows.rollout.steps import skip_canary
+from swarmbus.features.releases.workflows.rollout.rotations import with_new_labels
 from swarmbus.kit.errors import Conflict
-from swarmbus.kit.messages.secrets_configs import Rotation
 from swarmbus.kit.model.attachments import list_attachments, with_attached_network_ids
 from swarmbus.kit.model.objects import Config, Network, Secret
 from swarmbus.kit.model.retained_objects import is_retained
-from swarmbus.kit.model.security.secret_fingerprints import SALT_BYTES, select_fingerprint_labels
+from swarmbus.kit.model.security.secret_fingerprints import SALT_BYTES
 from swarmbus.kit.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Stage
@@ -27,7 +26,7 @@ from swarmbus.kit.model.workloads.completion import Completion, get_permitted_co
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
-from swarmbus.operations.scaling import describe_held_rotations, with_forced_update
+from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.stacks import list_secrets_and_configs, select_current_versions
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.network_changes import with_network_ids
@@ -45,42 +44,35 @@ def filter_keys_by_stack(existing: PayloadsByName, label: str, stack: str) -> se
     return {key for key, each in own if each.labels.get(label) == stack and not is_retained(each)}
 
 
-async def _apply_secret_or_config(
-    context: Context, plan: DeploymentPlan, step: ObjectDeployStep, payloads: Iterable[StackSecretOrConfig]
-) -> DeploymentPlan:
-    """Create, rotate, or relabel a secret or config, and return the plan with that object's ID in its service specs."""
+async def _write_secret_or_config(client: Client, spec: SecretSpec | ConfigSpec, *, is_new: bool) -> Secret | Config:
+    name = spec.annotations.name
+    if isinstance(spec, SecretSpec):
+        secrets = client.secrets
+        return await (secrets.create(spec) if is_new else secrets.update(name, partial(with_new_labels, new=spec)))
+    configs = client.configs
+    return await (configs.create(spec) if is_new else configs.update(name, partial(with_new_labels, new=spec)))
+
+
+async def _build_spec(step: ObjectDeployStep, payloads: Iterable[StackSecretOrConfig]) -> SecretSpec | ConfigSpec:
     payload = next(each for each in payloads if (each.noun, each.name) == (step.noun, step.name))
     assert payload.data is not None, "external secrets and configs have no step"
-    written: Secret | Config
-    client, rotation = context.client, Rotation()
-    if step.noun == "secret":
-        secret = await asyncio.to_thread(build_secret_spec, payload, SystemIds().generate_secret("salt", SALT_BYTES))
-        if step.verb == "rotate":
-            rotation = await client.secrets.rotate(step.name, secret.data)
-            unchanged = {*rotation.services} - {each.name for each in plan.steps if each.verb is not PlanAction.LEAVE}
-            for warning in (await describe_held_rotations(client, unchanged)).values():
-                context.output.print_to_stderr(f"warning: {warning}")
-        written = await (
-            client.secrets.create(secret)
-            if step.verb == "create"
-            else client.secrets.update(step.name, lambda old: _with_new_labels(old, secret))
-        )
-    else:
-        config = build_config_spec(payload)
-        if step.verb == "rotate":
-            rotation = await client.configs.rotate(step.name, config.data, skipped=list_deferring_services(plan))
-        written = await (
-            client.configs.create(config)
-            if step.verb == "create"
-            else client.configs.update(step.name, lambda old: _with_new_labels(old, config))
-        )
-    written = rotation.secret or rotation.config or written
-    plan = replace(plan, versions={**plan.versions, written.id: written.number})
-    resolve = partial(resolve_secret_and_config_ids, ids={(step.noun, step.name): written.id})
-    for each in plan.steps:
-        if each.name in rotation.services and each.spec and each.old and each.old.update.canary:
-            await _skip_unwanted_canary(client, each.spec, resolve)
-    return _with_resolved_references(plan, resolve, rotation.services)
+    if step.noun == "config":
+        return build_config_spec(payload)
+    return await asyncio.to_thread(build_secret_spec, payload, SystemIds().generate_secret("salt", SALT_BYTES))
+
+
+def _plan_rotation(plan: DeploymentPlan, spec: SecretSpec | ConfigSpec) -> PlannedRotation:
+    request_id = SystemIds().new("request")
+    if isinstance(spec, SecretSpec):
+        return PlannedRotation(request_id=request_id, secret=spec)
+    return PlannedRotation(request_id=request_id, config=spec, skipped=list_deferring_services(plan))
+
+
+def _with_version(
+    plan: DeploymentPlan, step: ObjectDeployStep, version_id: str, number: int, rotated: Container[str] = ()
+) -> DeploymentPlan:
+    resolve = partial(resolve_secret_and_config_ids, ids={(step.noun, step.name): version_id})
+    return _with_resolved_references(replace(plan, versions={**plan.versions, version_id: number}), resolve, rotated)
 
 
 def list_deferring_services(plan: DeploymentPlan) -> tuple[str, ...]:
@@ -94,30 +86,12 @@ def _defers_configs(step: ServiceStep) -> bool:
     return old is not None and (new is None or not is_same_work(old, new) or old.update.canary != new.update.canary)
 
 
-async def _skip_unwanted_canary(
-    client: Client, wanted: ServiceSpec, resolve: Callable[[ServiceSpec], ServiceSpec]
-) -> None:
-    """Promote the canary of a rotation if the deployment removes the steps, which a release in progress prevents.
-
-    A canary that has other changes isn't promoted.
-    """
-    if not wanted.update.canary:
-        service = await client.services.get(wanted.annotations.name)
-        if service.previous_spec is not None and is_same_work(resolve(service.previous_spec), service.spec):
-            await skip_canary(client, service)
-
-
-def _with_new_labels[SpecT: (SecretSpec, ConfigSpec)](old: SpecT, new: SpecT) -> SpecT:
-    labels = {**select_fingerprint_labels(old.annotations.labels), **new.annotations.labels}
-    return replace(old, annotations=replace(new.annotations, labels=labels))
-
-
 def _with_resolved_references(
     plan: DeploymentPlan, resolve: Callable[[ServiceSpec], ServiceSpec], rotated: Container[str] = ()
 ) -> DeploymentPlan:
     """Return the plan with ``resolve`` applied to each service spec, which inserts a new secret, config, or network ID.
 
-    Rotating a secret or config has already put the new ID into the services named in ``rotated``. Their old specs in
+    Rotating a secret or config puts the new ID into the services named in ``rotated``. Their old specs in
     the plan get the ID too, so that the rotation isn't mistaken for a concurrent change. A service that the plan removes
     keeps its configs, because a rollback creates it again from its old spec.
     """
@@ -132,20 +106,34 @@ def _with_resolved_references(
     return replace(plan, steps=tuple(map(resolve_step, plan.steps)))
 
 
-async def apply_stack_resources(context: Context, file: StackFile, plan: DeploymentPlan) -> DeploymentPlan:
-    """Create or update the plan's networks, secrets, and configs, and return the plan with their IDs."""
+async def apply_stack_resources(
+    context: Context, file: StackFile, plan: DeploymentPlan
+) -> tuple[DeploymentPlan, tuple[PlannedRotation, ...]]:
+    """Create or relabel the plan's networks, secrets, and configs, which changes no service.
+
+    Return the plan with their IDs, and the rotations, which its release applies.
+    """
+    client, rotations = context.client, []
     for step in plan.payloads:
         if step.verb in {"leave", "remove"}:
+            continue
+        if step.verb == "rotate":
+            rotations.append(rotation := _plan_rotation(plan, await _build_spec(step, file.payloads)))
+            current = await (client.configs if rotation.config else client.secrets).get(step.name)
+            rotated = {each.name for each in plan.steps}.difference(rotation.skipped)
+            plan = _with_version(plan, step, rotation.version_id, current.number + 1, rotated)
             continue
         context.output.print_to_stderr(f"{PROGRESS_VERBS[step.verb]} {step.noun} {step.name}")
         if step.noun == NETWORK:
             spec = next(each.spec for each in file.networks if each.name == step.name)
             assert spec is not None, "external networks have no step"
-            network = await context.client.networks.create(spec)
+            network = await client.networks.create(spec)
             plan = _with_resolved_references(plan, partial(with_network_ids, existing={step.name: network}))
         else:
-            plan = await _apply_secret_or_config(context, plan, step, file.payloads)
-    return plan
+            payload = await _build_spec(step, file.payloads)
+            written = await _write_secret_or_config(client, payload, is_new=step.verb == "create")
+            plan = _with_version(plan, step, written.id, written.number)
+    return plan, tuple(rotations)
 
 
 async def with_provided_ids(context: Context, plan: DeploymentPlan) -> DeploymentPlan:

@@ -19,6 +19,7 @@ from swarmbus.features.releases.workflows.rollout.checks_part import check_setti
 from swarmbus.features.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure, describe_held_task
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.rollout.rotations import apply_rotations
 from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
 from swarmbus.features.releases.workflows.rollout.steps import apply_service_step, skip_canary
 from swarmbus.features.releases.workflows.rollout.undo import undo_steps
@@ -119,6 +120,9 @@ class Rollout:
         match request:
             case events.Observe():
                 return await reader.read(request)
+            case events.Rotate():
+                await apply_rotations(context, plan)
+                return events.Written()
             case events.Apply():
                 if plan.variables is not None and request.step in plan.steps[:1]:
                     await store_changes(context.client, plan.stack, plan.variables)

@@ -1,0 +1,74 @@
+"""Makes a failed release return to the last verified version, even if an earlier failure has left another one running."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from swarmbus.features.releases.core.rollout.rollback import get_previous_spec, may_have_converted_data, may_roll_back
+from swarmbus.features.releases.core.steps import is_unverified_change
+from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseRecord, ReleaseState, is_same_deployment
+from swarmbus.kit.model.security.registry_logins import get_login, is_same_registry, with_login
+from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.stacks import DEPLOYED_LABEL
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.model.workloads.service_size import with_size_of
+
+
+def with_verified_targets(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], operator: User | None) -> ReleasePlan:
+    """Return a deployment's plan with a rollback target for each service whose current version is unverified."""
+    has_leftovers = any(record.release.state in {ReleaseState.FAILED, ReleaseState.SUPERSEDED} for record in earlier)
+    if not has_leftovers or plan.is_rollback or plan.previous_variables is not None:
+        return plan
+    history = [(record, record.unpack_plan()) for record in reversed(earlier)]
+    targets = dict(plan.rollback_targets)
+    for step in plan.steps:
+        current = get_previous_spec(plan, step)
+        if step.spec is None or current is None or step.verb is not PlanAction.UPDATE or not may_roll_back(plan, step):
+            continue
+        if is_unscheduled_job(step.spec) or current.update.canary:  # The cluster keeps a canary's stable version.
+            continue
+        target = _find_verified_spec(current, history, is_admin=operator is None)
+        if target is None or is_same_deployment(target, current):
+            continue
+        if step.name in plan.built or not may_have_converted_data(target, current):
+            targets[step.name] = target
+    return replace(plan, rollback_targets=targets)
+
+
+def _find_verified_spec(
+    current: ServiceSpec, history: Sequence[tuple[ReleaseRecord, ReleasePlan]], *, is_admin: bool
+) -> ServiceSpec | None:
+    """Go back through the unsuccessful releases that led to a spec, until one that succeeded has the result."""
+    spec = current
+    last_applied = None
+    for record, plan in history:
+        step = next((step for step in plan.steps[: record.status.applied] if step.name == spec.annotations.name), None)
+        if step is None or step.spec is None or is_unverified_change(plan, step):
+            continue
+        if not is_same_deployment(step.spec, spec):
+            continue
+        if record.release.state is ReleaseState.SUCCEEDED:
+            return last_applied and _keep_settings(spec, last_applied, current)
+        if step.verb is PlanAction.LEAVE:
+            continue
+        previous = get_previous_spec(plan, step)
+        # Nothing proves that an operator's plan has the real previous spec, which an admin's rollback would apply.
+        if previous is None or (is_admin and record.author is not None):
+            return None
+        last_applied = last_applied or step.spec
+        spec = previous
+    return None
+
+
+def _keep_settings(target: ServiceSpec, applied: ServiceSpec, current: ServiceSpec) -> ServiceSpec:
+    """Return ``target`` with the current size and login, and the routes that have changed since ``applied``."""
+    target = with_size_of(target, current)
+    applied = with_size_of(applied, current)
+    if (applied.endpoint, applied.annotations) != (current.endpoint, current.annotations):
+        labels = {**current.annotations.labels, DEPLOYED_LABEL: target.annotations.labels.get(DEPLOYED_LABEL, "")}
+        target = replace(replace_labels(target, labels), endpoint=current.endpoint)
+    return with_login(target, get_login(current)) if is_same_registry(target, current) else target

@@ -1,0 +1,282 @@
+"""Changes to a stack wait their turn, take effect whole or not at all, and return to a verified version."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus import DeployFailed
+from swarmbus.client.secrets_configs import Secrets
+from swarmbus.features.applications.workflows.environment import change_variables
+from swarmbus.features.applications.workflows.settings import restart_app, scale_app
+from swarmbus.features.releases.client import Releases
+from swarmbus.features.releases.records import ReleaseState, decode_releases
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.features.releases.workflows.stack.options import DeployOptions
+from swarmbus.kit.errors import UNKNOWN_FIELD, Conflict, DeadlineExceeded, InvalidArgument, SwarmError, Unavailable
+from swarmbus.kit.messages import session
+from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.model.specs import Replicated
+from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.health_summary import BAD
+from swarmbus.kit.model.status.issues import SAFE_MODE_ID
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.variables_record import fetch_variables
+from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
+from tests.support.waiting import eventually
+
+__all__ = ["run"]
+
+SUCCEEDED, ROLLED_BACK, FAILED = ReleaseState.SUCCEEDED, ReleaseState.ROLLED_BACK, ReleaseState.FAILED
+
+
+def render_app(image):
+    return render(web={"image": image, "deploy": {**QUICK, "labels": {"swarmbus.program": "here"}}})
+
+
+def render_with_objects(version, image="v1"):
+    file = {
+        "secrets": {x: {"content": f"{x}-{version}"} for x in ("user", "key")},
+        "configs": {"page": {"content": version}},
+    }
+    return render(file, web={"image": image, "secrets": ["user", "key"], "configs": ["page"]})
+
+
+def read_objects(blog: Blog):
+    container = blog.spec("web").task.container
+    secrets = (blog.state.secrets[use.secret_id] for use in container.secrets)
+    return [each.spec.data.decode() for each in (*secrets, blog.state.configs[container.configs[0].config_id])]
+
+
+def create_deployment(blog: Blog, output=None, **options):
+    reporter = CallbackReporter(None if output is None else lambda event: output.append(event.message))
+    return Deployment(Context(blog.client, reporter), DeployOptions(watch_s=0, **options), DeploymentObserver())
+
+
+async def fail(blog: Blog, content, **options):
+    deploying = await blog.start_watched_release(content, **options)
+    await blog.crash("web")
+    with pytest.raises(DeployFailed):
+        await deploying
+
+
+@pytest.mark.parametrize("command", ["env", "scale", "restart", "deploy"])
+def test_change_during_bad_release_applies_after_its_rollback(run, command):
+    async def test(blog: Blog):
+        await blog.deploy(render_app("v1"))
+        deploying = await blog.start_watched_release(render_app("v2"), failure_action="rollback")
+        deployment = create_deployment(blog, output := [])
+        commands = {
+            "env": lambda: change_variables(deployment, "blog", {"X": "3"}),
+            "scale": lambda: scale_app(deployment, "blog", {"web": 2}),
+            "restart": lambda: restart_app(deployment, "blog"),
+            "deploy": lambda: blog.deploy(render_app("v3"), progress=lambda event: output.append(event.message)),
+        }
+        changing = asyncio.create_task(commands[command]())
+        await eventually(lambda: changing.done() or any("waiting for release 2" in line for line in output))
+        assert not (await fetch_variables(blog.client, "blog")).values
+        await blog.crash("web")
+        with pytest.raises(DeployFailed):
+            await deploying
+        await changing
+        assert await blog.outcomes() == [SUCCEEDED, ROLLED_BACK, SUCCEEDED]
+        assert blog.images() == {"web": "v3" if command == "deploy" else "v1"}
+        assert ("X=3" in blog.spec("web").task.container.env) == (command == "env")
+
+    run(test)
+
+
+def test_concurrent_commands_all_take_effect(run):
+    async def test(blog: Blog):
+        await blog.deploy(render_app("v1"))
+        await asyncio.gather(
+            *(change_variables(create_deployment(blog), "blog", {name: "1"}) for name in "ABC"),
+            scale_app(create_deployment(blog), "blog", {"web": 2}),
+            blog.deploy(render_app("v2")),
+        )
+        assert await blog.outcomes() == [SUCCEEDED] * 6
+        assert {"A=1", "B=1", "C=1"} <= {*blog.spec("web").task.container.env}
+        assert (blog.images(), blog.spec("web").mode) == ({"web": "v2"}, Replicated(replicas=2))
+
+    run(test)
+
+
+def test_wait_has_timeout_and_printed_rollback_ends_it(run):
+    async def test(blog: Blog):
+        await blog.deploy(render_app("v1"))
+        deploying = await blog.start_watched_release(render_app("v2"))
+        with pytest.raises(DeadlineExceeded, match="nothing was changed"):
+            await change_variables(create_deployment(blog, output := [], timeout_s=5), "blog", {"X": "3"})
+        assert not (await fetch_variables(blog.client, "blog")).values
+        changing = asyncio.create_task(change_variables(create_deployment(blog), "blog", {"X": "3"}))
+        await blog.roll_back(re.findall(r"swarmctl stack rollback --to (\d+) blog", output[0])[0])
+        with pytest.raises(Conflict):
+            await deploying
+        await changing
+        assert (blog.images(), blog.spec("web").task.container.env) == ({"web": "v1"}, ("X=3",))
+
+    run(test)
+
+
+def test_deployment_replaces_first_release_which_no_rollback_can_cancel(run):
+    async def test(blog: Blog):
+        deploying = await blog.start_watched_release(render(web="v1"))
+        await blog.deploy(render(web="v2"))
+        with pytest.raises(Conflict):
+            await deploying
+
+    run(test)
+
+
+def test_change_does_not_wait_for_leader_in_safe_mode(run, monkeypatch):
+    async def list_issues():
+        return [Issue(id=SAFE_MODE_ID, kind="cluster", name="", severity=BAD, text="")]
+
+    async def test(blog: Blog):
+        await blog.deploy(render(web="v1"))
+        deploying = await blog.start_watched_release(render(web="v2"))
+        monkeypatch.setattr(type(blog.client.issues), "list", lambda _: list_issues())
+        await blog.deploy(render(web="v3"))
+        await asyncio.gather(deploying, return_exceptions=True)
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+@pytest.mark.parametrize("changes", [{f"V{x}": "" for x in range(5001)}, {f"V{x}": "a" * 100_000 for x in range(20)}])
+def test_rejected_variables_are_not_stored(run, is_deployed, changes):
+    async def test(blog: Blog):
+        if is_deployed:
+            await blog.deploy(render_app("v1"))
+        with pytest.raises(InvalidArgument):
+            await change_variables(create_deployment(blog), "blog", changes)
+        assert not (await fetch_variables(blog.client, "blog")).values
+        await blog.deploy(render_app("v2"))
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_started", [False, True])
+@pytest.mark.parametrize("image", ["v1", "v2"])
+def test_client_that_dies_leaves_old_or_new_release(run, monkeypatch, is_started, image):
+    start = Releases.start
+
+    async def die(releases, plan):
+        if is_started:
+            await start(releases, plan)
+        raise asyncio.CancelledError
+
+    async def test(blog: Blog):
+        await blog.deploy(render_with_objects("old"))
+        with monkeypatch.context() as patch, pytest.raises(asyncio.CancelledError):  # noqa: PT012
+            patch.setattr(Releases, "start", die)
+            await blog.deploy(render_with_objects("new", image))
+        assert await blog.wait_for_outcome() is SUCCEEDED
+        version = "new" if is_started else "old"
+        assert read_objects(blog) == [f"user-{version}", f"key-{version}", version]
+        assert blog.images() == {"web": image if is_started else "v1"}
+        assert not any(record.unpack_plan().rotations for record in decode_releases(blog.state.resources.values()))
+
+    run(test)
+
+
+def test_resumed_release_rotates_once_and_never_returns_the_data(run, monkeypatch):
+    update, failed = Secrets.update, []
+
+    async def test(blog: Blog):
+        async def fail_once(secrets, name, change):
+            if name not in failed:
+                failed.append(name)
+                assert not (await blog.client.releases.get("blog", 2)).plan.rotations
+                raise Unavailable("the leader has changed")
+            return await update(secrets, name, change)
+
+        await blog.deploy(render_with_objects("old"))
+        monkeypatch.setattr(Secrets, "update", fail_once)
+        await blog.deploy(render_with_objects("new"))
+        assert (len(failed), read_objects(blog)) == (2, ["user-new", "key-new", "new"])
+        assert max(secret.number for secret in blog.state.secrets.values()) == 2
+
+    run(test)
+
+
+def test_client_rotates_for_leader_of_previous_release(run, monkeypatch):
+    start = Releases.start
+
+    async def reject_rotations(releases, plan):
+        if plan.rotations:
+            raise InvalidArgument.at("StartReleaseRequest.plan.rotations", UNKNOWN_FIELD)
+        return await start(releases, plan)
+
+    async def test(blog: Blog):
+        monkeypatch.setattr(Releases, "start", reject_rotations)
+        for version in "old", "new":
+            await blog.deploy(render_with_objects(version))
+        assert (await blog.outcomes(), read_objects(blog)) == ([SUCCEEDED] * 2, ["user-new", "key-new", "new"])
+
+    run(test)
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+def test_rollback_skips_versions_that_failed_releases_left(run, failures):
+    async def test(blog: Blog):
+        await blog.deploy(render_with_objects("old"))
+        for number in range(failures):
+            await fail(blog, render_with_objects(f"bad{number}", f"bad{number}"), failure_action="pause")
+        await blog.client.services.scale("blog_web", 2)
+        await fail(
+            blog,
+            render_with_objects("worse", "worse").replace('"deploy": {', '"deploy": {"replicas": 2, '),
+            failure_action="rollback",
+        )
+        assert await blog.outcomes() == [SUCCEEDED, *[FAILED] * failures, ROLLED_BACK]
+        assert (blog.images(), read_objects(blog)[-1]) == ({"web": "v1"}, "old")
+        assert blog.spec("web").mode == Replicated(replicas=2)
+
+    run(test)
+
+
+def test_rollback_of_admin_takes_no_spec_from_plan_of_operator(run):
+    async def test(blog: Blog):
+        await blog.deploy(render(web="v1"))
+        with acting_as("ana"):
+            await fail(blog, render(web="v2"), failure_action="pause")
+        await fail(blog, render(web="v3"), failure_action="rollback")
+        assert (await blog.outcomes())[-1] is FAILED
+
+    run(test)
+
+
+def test_rejected_migration_leaves_stack_healthy(run):
+    def find_job(blog: Blog):
+        tasks = blog.state.tasks.values()
+        return [x for x in tasks if (x.status.state, x.desired_state) == (TaskState.RUNNING, TaskState.COMPLETE)]
+
+    async def test(blog: Blog):
+        async def list_failures():
+            return [
+                issue.text
+                for issue in await blog.client.issues.list()
+                if (issue.severity, issue.stack) == (BAD, "blog")
+            ]
+
+        await blog.deploy(render_app("v1"))
+        job = {"image": "v2", "deploy": {"mode": "replicated-job", "restart_policy": {"condition": "none"}}}
+        deploying = asyncio.create_task(blog.deploy(render(web="v2", release=job)))
+        await eventually(lambda: find_job(blog))
+        (task,) = find_job(blog)
+        status = replace(task.status, state=TaskState.FAILED, exit_code=3, error="exit status 3")
+        await blog.swarm.agents["worker"].report(session.StatusUpdate(task_id=task.id, status=status))
+        with pytest.raises(SwarmError):
+            await deploying
+        assert (blog.images()["web"], await list_failures()) == ("v1", [])
+        assert any("failed in release 2" in issue.text for issue in await blog.client.issues.list())
+        await blog.roll_back()
+        await change_variables(create_deployment(blog), "blog", {"X": "3"})
+        assert not (await blog.client.why("blog_release")).issues
+
+    run(test)
