@@ -29,7 +29,7 @@ class DispatcherSettings(ProcessSettings, frozen=True, kw_only=True):
     volume_drivers_dir: str = ""
     """The directory of volume driver executables. Defaults to ``volume-drivers`` in the state directory."""
     listen_control_api: str = ""
-    """The node's control socket, which releases use. Defaults to ``control.sock`` in the state directory."""
+    """The node's control socket, which the leader's own clients use. Defaults to ``control.sock`` in the state directory."""
 
     @property
     def control_socket(self) -> str:

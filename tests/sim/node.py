@@ -33,6 +33,8 @@ from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.raft.config import RaftSettings
 from swarmbus.raft.shell.app import RaftApp
+from swarmbus.runner.config import RunnerSettings
+from swarmbus.runner.shell.app import RunnerApp
 from tests.sim.certificate import CertificateKeeper
 from tests.sim.disk import SimDisk
 from tests.sim.driver import SimDriver
@@ -154,6 +156,7 @@ class SimNode:
                     # the process may be halted, and must stay registered so that it can be resumed
                     await self.processes[name].stop()
                     self.processes.pop(name, None)
+            self.set_runner_needed(False)
             self._clear_store()
         elif self.up:
             for name in reversed(MANAGER_HALF):
@@ -192,6 +195,7 @@ class SimNode:
             return
         self.up = True
         self.boots += 1
+        self.set_runner_needed(False)
         self.world.builds.on_boot(self)
         self.world.trace.note(self.name, "starts")
         if self.role is Role.WORKER:
@@ -239,6 +243,14 @@ class SimNode:
         self.runs += 1
         process = self.processes[name] = SimProcess(self, name, partial(self._build, name))
         process.start()
+
+    def set_runner_needed(self, is_needed: bool) -> None:
+        """Start or stop the runner process, as the dispatcher requests."""
+        runner = self.processes.get("runner")
+        if is_needed and self.up and runner is None:
+            self.start("runner")
+        elif not is_needed and runner is not None:
+            self.processes.pop("runner").kill()
 
     def kill(self, name: str) -> None:
         """Kill one process, which the supervisor then restarts."""
@@ -313,6 +325,8 @@ class SimNode:
                 return DispatcherApp(
                     DispatcherSettings(state_dir=state_dir), runtime, volume_drivers=SimVolumeDrivers(self)
                 )
+            case "runner":
+                return RunnerApp(RunnerSettings(state_dir=state_dir), runtime)
             case "gateway":
                 gateway = GatewaySettings(
                     state_dir=state_dir, listen_remote_api=self.remote_addr, claim_well_known_socket=False

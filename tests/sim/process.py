@@ -64,6 +64,8 @@ class SupervisorLink:
     async def report_node(self, report: NodeReport) -> None:
         """Apply the cluster's desired state for this node."""
         self._node.keeper.apply(report)
+        if report.needs_runner is not None:
+            self._node.set_runner_needed(report.needs_runner)
 
     async def get_shutdown(self) -> None:
         """Do nothing: the simulator has no graceful shutdown notice."""

@@ -46,8 +46,9 @@ from swarmbus.dispatcher.shell.metrics import StoreMetrics
 from swarmbus.dispatcher.shell.metrics_history import HistoryKeeper
 from swarmbus.dispatcher.shell.migration import StoreMigration
 from swarmbus.dispatcher.shell.requests import RequestProcessor
+from swarmbus.dispatcher.shell.runner_jobs import RunnerJobs
 from swarmbus.dispatcher.shell.safe_mode import LOOPS_ACTOR, SafeMode
-from swarmbus.dispatcher.shell.stored_operations import OperationRunner
+from swarmbus.dispatcher.shell.stored_operations import OperationController
 from swarmbus.dispatcher.shell.swarm_clock import ClusterClock
 from swarmbus.dispatcher.shell.term import LeaderTerm
 from swarmbus.dispatcher.shell.watches import WatchStreams
@@ -180,11 +181,13 @@ class DispatcherApp:
         # Without this, the first request that needs a part would block the leader while it is imported.
         for kind in (RulesPart, VolumeProtectionPart, HealthPart, LoopsPart):
             load_parts(kind)
-        operations = OperationRunner(requests, self._settings.control_socket)
+        runner = self._runner = RunnerJobs(requests)
+        self._tasks.spawn("runner", runner.report_need())
+        operations = OperationController(requests, runner)
         self._replica.add_listener(operations.on_store_changes)
         self._controllers.append(operations)
         dependencies = ControllerDependencies(
-            requests=requests, replica=self._replica, settings=self._settings, operations=operations
+            requests=requests, replica=self._replica, settings=self._settings, operations=operations, runner=runner
         )
         for part in load_parts(ControllerPart):
             if (controller := part.start(dependencies)) is not None:
@@ -420,6 +423,7 @@ class DispatcherApp:
             self._term = term
         self._changed.notify_all()
         controllers = [self._tasks.spawn(type(each).__name__, each.run_as_leader()) for each in self._controllers]
+        controllers.append(self._tasks.spawn("runner-term", self._runner.run_as_leader()))
         MANAGER_LEADER.set(1)
         try:
             error = await term.run()

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.shell.requests import RequestProcessor
+from swarmbus.dispatcher.shell.runner_jobs import RunnerJobs
 from swarmbus.kit.features import FeaturePart
 from swarmbus.kit.model.stored_operations import StoredOperation
 from swarmbus.kit.model.value import Value
@@ -28,6 +29,7 @@ class ControllerDependencies(Struct, frozen=True, kw_only=True):
     replica: StoreReplica
     settings: DispatcherSettings
     operations: OperationSubmitter
+    runner: RunnerJobs
 
 
 class Controller:

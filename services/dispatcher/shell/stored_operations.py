@@ -1,4 +1,4 @@
-"""Serves the methods of stored operations, and runs the active ones while this manager is the leader."""
+"""Serves the methods of stored operations, and schedules the active ones while this manager is the leader."""
 
 from __future__ import annotations
 
@@ -6,20 +6,21 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control import stored_operations as rules
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
-from swarmbus.dispatcher.shell.leader_runner import EVENTS_PER_REPLY_MAX, RETRY_S, EventLog, LeaderRunner
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller
+from swarmbus.dispatcher.shell.runner_jobs import RunnerCrashes, RunnerJobs
+from swarmbus.dispatcher.shell.stored_work import EVENTS_PER_REPLY_MAX, RETRY_S, StoredWorkController
 from swarmbus.kit import errors
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.messages import stored_operations as messages
 from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.messages.runner import SAVE_STEP, OperationAttempt, OperationEvent, SaveStepRequest
 from swarmbus.kit.model.actors import split_actor
 from swarmbus.kit.model.ids import ResourceId, derive_object_id
 from swarmbus.kit.model.objects import Resource
@@ -38,13 +39,11 @@ from swarmbus.kit.model.stored_operations import (
 )
 from swarmbus.kit.model.syntax.value_parsing import format_duration
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.runtime.tasks import contain_bug
 from swarmbus.kit.state.transaction import Op
-from swarmbus.kit.wire.codec import decode_strict
+from swarmbus.kit.wire.codec import decode, decode_strict
 from swarmbus.operations.stored.kinds import (
-    HELD_SUBJECTS,
-    STORED_JOURNAL,
     AnyOperationKind,
-    Journal,
     load_operation_kind,
 )
 
@@ -55,31 +54,35 @@ ATTEMPTS_MIN: Final = 3
 _Change = Callable[[OperationRecord], OperationRecord]
 
 
-class _Output:
-    on_interrupt = ""
-
-    def __init__(self, log: EventLog[str]) -> None:
-        self._log = log
-
-    def print_to_stderr(self, text: str, /) -> None:
-        self._log.add(limit_text(text))
-
-
-class _StoredJournal(Journal[Any]):
-    """The journal of one attempt to run or undo an operation."""
+class _StoredJournal:
+    """The dispatcher's side of one attempt to run or undo an operation."""
 
     def __init__(
-        self, record: OperationRecord, update: Callable[[_Change], Awaitable[None]], now: Callable[[], float]
+        self,
+        record: OperationRecord,
+        update: Callable[[_Change], Awaitable[None]],
+        now: Callable[[], float],
+        print_line: Callable[[str], None],
     ) -> None:
-        super().__init__()
-        self.step, self.is_forward_only = record.operation.step, record.operation.is_forward_only
-        self.warnings = list(record.outcome.warnings)
-        self._state, self._update, self._now = record.operation.state, update, now
+        self._warnings = list(record.outcome.warnings)
+        self._state = record.operation.state
+        self._update = update
+        self._now = now
+        self._print_line = print_line
 
-    async def save(self, step: str, checkpoint: Any, *, forward_only: bool = False) -> None:
-        encoded = encode_value(checkpoint, "checkpoint")
-        await self.store(lambda old: rules.save_step(old, step, encoded, self._now(), forward_only=forward_only))
-        await super().save(step, checkpoint, forward_only=forward_only)
+    def add_event(self, encoded: bytes) -> None:
+        event = decode(OperationEvent, encoded)
+        if not event.is_warning:
+            self._print_line(event.text)
+        elif event.text not in self._warnings and len(self._warnings) < LINES_MAX:
+            self._warnings.append(event.text)
+
+    async def save(self, request: SaveStepRequest) -> Empty:
+        step, checkpoint = request.step, request.checkpoint
+        await self.store(
+            lambda old: rules.save_step(old, step, checkpoint, self._now(), forward_only=request.is_forward_only)
+        )
+        return Empty()
 
     async def store(self, change: _Change) -> None:
         """Change the record, unless the operation has left the state in which this attempt started."""
@@ -87,14 +90,15 @@ class _StoredJournal(Journal[Any]):
         def apply(record: OperationRecord) -> OperationRecord:
             if record.operation.state is not self._state:
                 raise errors.Cancelled("the operation was canceled")
-            return rules.with_outcome(change(record), warnings=tuple(map(limit_text, self.warnings[:LINES_MAX])))
+            return rules.with_outcome(change(record), warnings=tuple(self._warnings))
 
         await self._update(apply)
 
 
-class OperationRunner(LeaderRunner[str]):
-    def __init__(self, requests: RequestProcessor, control_socket: str) -> None:
-        super().__init__("operation", requests, control_socket)
+class OperationController(StoredWorkController[str]):
+    def __init__(self, requests: RequestProcessor, runner: RunnerJobs) -> None:
+        super().__init__("operation", requests, runner)
+        runner.serve(SAVE_STEP)
         self._kinds: dict[str, AnyOperationKind] = {}
         self._timers: dict[ResourceId, asyncio.Timeout] = {}
         """The timeouts of the attempts that a user can cancel."""
@@ -132,7 +136,7 @@ class OperationRunner(LeaderRunner[str]):
             kind = await self._load_kind(request.kind)
             scope = kind.describe(decode_strict(kind.arguments, request.arguments))
         except Exception as error:  # noqa: BLE001 - a failed assertion in a handler would exit the dispatcher
-            raise self._to_swarm_error(error, request.kind) from None
+            raise contain_bug(error, "operation", request.kind) from None
         new_id = ResourceId(
             derive_object_id("operation", request.request_id, self._requests.runtime.ids.new("operation"))
         )
@@ -227,31 +231,38 @@ class OperationRunner(LeaderRunner[str]):
     async def _attempt(self, record: OperationRecord, failures: int) -> None:
         """Run or undo an operation once, and store the outcome."""
         operation, now = record.operation, self._requests.now
-        journal = _StoredJournal(record, partial(self._update, operation.id), now)
+        journal = _StoredJournal(record, partial(self._update, operation.id), now, self._get_log(operation.id).add)
         if (user_key := rules.find_user_key(self._state, record, now())) is None:
             # Any other identity would give the user's arguments more permissions. The health checks report the wait.
             await journal.store(lambda old: rules.pause(old, now()))
             return
         try:
-            result = await self._execute(record, user_key, journal)
-        except Exception as error:
-            if (task := asyncio.current_task()) and task.cancelling():  # A failed cleanup has hidden the cancellation.
-                raise asyncio.CancelledError from error
-            known = self._to_swarm_error(error, operation.id)
-            if self._get_record(operation.id).operation.state is operation.state:
-                self._log.warning(
-                    "operation attempt failed", operation=operation.id, kind=operation.kind, code=known.code.name
+            attempt = await self._execute(record, user_key, journal)
+        except errors.SwarmError as failure:
+            attempt = OperationAttempt(
+                error=StoredError.from_error(failure),
+                is_temporary=not is_lasting(failure),
+                is_abandoned=isinstance(failure, RunnerCrashes)
+                and not self._get_record(operation.id).operation.can_be_undone,
+            )
+        if attempt.error is None:
+            await journal.store(lambda old: rules.finish(old, attempt.result, now()))
+        elif self._get_record(operation.id).operation.state is operation.state:
+            error = attempt.error.to_error()
+            self._log.warning(
+                "operation attempt failed", operation=operation.id, kind=operation.kind, code=error.code.name
+            )
+            if attempt.is_abandoned:
+                await journal.store(lambda old: rules.abandon(old, error, now()))
+            else:
+                await journal.store(
+                    partial(self._record_failure, error, failures + 1, is_temporary=attempt.is_temporary)
                 )
-                if journal.is_abandoned:
-                    await journal.store(lambda old: rules.abandon(old, known, now()))
-                else:
-                    await journal.store(partial(self._record_failure, known, failures + 1))
-        else:
-            await journal.store(lambda old: rules.finish(old, result, now()))
 
-    def _record_failure(self, error: errors.SwarmError, failures: int, record: OperationRecord) -> OperationRecord:
+    def _record_failure(
+        self, error: errors.SwarmError, failures: int, record: OperationRecord, *, is_temporary: bool
+    ) -> OperationRecord:
         operation, now = record.operation, self._requests.now()
-        is_temporary = not is_lasting(error)
         if operation.can_be_undone and not is_temporary:
             return rules.start_undoing(record, error, now)
         self._get_log(operation.id).add(limit_text(f"retrying after an error: {error}"))
@@ -261,30 +272,27 @@ class OperationRunner(LeaderRunner[str]):
             return rules.abandon(record, error, now)
         return rules.with_outcome(record, obstacle=StoredError.from_error(error))
 
-    async def _execute(self, record: OperationRecord, user_key: bytes, journal: _StoredJournal) -> bytes:
+    async def _execute(self, record: OperationRecord, user_key: bytes, journal: _StoredJournal) -> OperationAttempt:
         operation, scope = record.operation, record.operation.scope
-        kind = await self._load_kind(operation.kind)
-        arguments = decode_strict(kind.arguments, record.arguments)
-        if record.checkpoint:
-            journal.checkpoint = msgspec.msgpack.decode(record.checkpoint, type=kind.checkpoint)
-        work = kind.run if operation.state is OperationState.RUNNING else kind.undo
-        if work is None:
-            return b""
-        STORED_JOURNAL.set(journal)
-        HELD_SUBJECTS.set(frozenset(map(str.lower, scope.subjects)))
         timeout_s = operation.deadline - self._requests.now() if operation.can_be_undone else scope.timeout_s
         timed_out = errors.DeadlineExceeded(f"the {scope.title} timed out after {format_duration(scope.timeout_s)}")
         if timeout_s <= 0:
             raise timed_out
         try:
-            async with self._connect(user_key, _Output(self._get_log(operation.id))) as context:
-                async with asyncio.timeout(timeout_s) as timer:
-                    if operation.can_be_undone:
-                        self._timers[operation.id] = timer
-                        self._changed.set()  # A user may have canceled the operation since its record was read.
-                    try:
-                        return encode_value(await work(context, arguments, journal), "result")
-                    finally:
-                        self._timers.pop(operation.id, None)
+            async with asyncio.timeout(timeout_s) as timer:
+                if operation.can_be_undone:
+                    self._timers[operation.id] = timer
+                    self._changed.set()  # A user may have canceled the operation since its record was read.
+                result = await self._runner.run(
+                    "swarmbus.operations.stored.attempt:attempt_operation",
+                    record,
+                    key=operation.id,
+                    user_key=user_key,
+                    on_event=journal.add_event,
+                    handlers={SAVE_STEP.name: journal.save},
+                )
         except TimeoutError:
             raise timed_out from None
+        finally:
+            self._timers.pop(operation.id, None)
+        return decode(OperationAttempt, result)

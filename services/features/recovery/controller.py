@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies, ControllerPart
-from swarmbus.dispatcher.shell.leader_runner import connect_as_client
+from swarmbus.dispatcher.shell.stored_work import connect_as_client
 from swarmbus.features.recovery.core.evidence import is_check_requested
 from swarmbus.features.recovery.core.settings import (
     find_resource,

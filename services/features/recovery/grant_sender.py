@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from swarmbus.dispatcher.shell.controller_part import ControllerDependencies
-from swarmbus.dispatcher.shell.leader_runner import connect_as_client
+from swarmbus.dispatcher.shell.stored_work import connect_as_client
 from swarmbus.features.recovery.core.access import has_access, plan_grants
 from swarmbus.features.recovery.core.store_service import GRANTS_FILE, Grant, is_store_service
 from swarmbus.kit.errors import SwarmError, Unavailable

@@ -1,10 +1,10 @@
-"""Serves the release methods. While this manager is the leader, runs the active releases and the checks of canaries."""
+"""Serves the release methods. While this manager is the leader, schedules releases and checks canaries."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -15,74 +15,55 @@ from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.canary.observation import CanaryCheck, CheckOutcome, CheckResult
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
 from swarmbus.dispatcher.shell.controller_part import ControllerDependencies, ControllerPart
-from swarmbus.dispatcher.shell.leader_runner import (
+from swarmbus.dispatcher.shell.requests import describe_caller
+from swarmbus.dispatcher.shell.stored_work import (
     EVENTS_PER_REPLY_MAX,
     RETRY_S,
-    EventLog,
-    LeaderRunner,
+    StoredWorkController,
     connect_as_client,
 )
-from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller
 from swarmbus.features.releases import messages
 from swarmbus.features.releases.core import control as rules
 from swarmbus.features.releases.core import stored_builds
+from swarmbus.features.releases.core.rollout.attempt import ReleaseAttempt, ReleaseAttemptResult
 from swarmbus.features.releases.core.rollout.failures import encode_error
 from swarmbus.features.releases.core.rollout.precedent import find_precedent
 from swarmbus.features.releases.core.stored_holds import save_status
 from swarmbus.features.releases.messages import ReleaseEvent
 from swarmbus.features.releases.records import (
+    Release,
+    ReleaseError,
+    ReleaseRecord,
     ReleaseState,
     ReleaseStatus,
     decode_releases,
     is_active_release,
 )
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import PermissionDenied, SwarmError
 from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.messages.runner import JobRequest
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource, Service
-from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.scaling import get_canary_status
-from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
+from swarmbus.kit.runtime.tasks import TaskOwner, contain_bug
 from swarmbus.kit.store.replica import ChangeBatch
+from swarmbus.kit.wire.codec import decode
 
-SLOTS_MAX: Final = 200
 CANARY_POLL_S: Final = 1.0
+SUPERSEDED_WAIT_S: Final = 5.0
 
 
-class _ReleaseOutput(DeploymentObserver):
-    """Adds a running release's output to its event log."""
-
-    on_interrupt = ""
-
-    def __init__(self, log: EventLog[ReleaseEvent]) -> None:
-        self._log = log
-
-    def _add(self, event: ReleaseEvent) -> None:
-        self._log.add(event, replaces=lambda last: event.progress is not None and last.progress is not None)
-
-    def print_to_stderr(self, text: str, /) -> None:
-        self._add(ReleaseEvent(note=text))
-
-    def on_service_applied(self, service_id: str) -> None:
-        self._add(ReleaseEvent(applied_id=service_id))
-
-    def on_verifying(self) -> None:
-        self._add(ReleaseEvent(is_verifying=True))
-
-    def make_progress_callback(self, name: str) -> Callable[[Progress], None]:
-        self._add(ReleaseEvent(waits_for=name))
-        return lambda progress: self._add(ReleaseEvent(progress=replace(progress, slots=progress.slots[:SLOTS_MAX])))
-
-    def on_service_failed(self, name: str, error: SwarmError) -> None:
-        self._add(ReleaseEvent(error=encode_error(error, name)))
-
-
-class ReleaseRunner(LeaderRunner[ReleaseEvent]):
-    def __init__(self, requests: RequestProcessor, control_socket: str) -> None:
-        super().__init__("release", requests, control_socket)
+class ReleaseController(StoredWorkController[ReleaseEvent]):
+    def __init__(self, dependencies: ControllerDependencies) -> None:
+        requests = dependencies.requests
+        super().__init__("release", requests, dependencies.runner)
+        dependencies.replica.add_listener(self.on_store_changes)
+        self._runner.serve(messages.SAVE_STATUS, messages.WAIT_FOR_SUPERSEDED, messages.FIND_VERIFIED)
+        self._control_socket = dependencies.settings.control_socket
+        self._superseded_changed = ChangeNotifier()
         self._superseded: dict[ResourceId, set[str]] = defaultdict(set)
         self._canary_changed = asyncio.Event()
         requests.table.on_call(messages.START_RELEASE, self._start)
@@ -125,7 +106,7 @@ class ReleaseRunner(LeaderRunner[ReleaseEvent]):
             async with connect_as_client(self._requests, self._control_socket) as context:
                 check.result = await check_canary(context, check, plan, ports)
         except Exception as error:  # noqa: BLE001 - a bug in one check must not stop the leader again and again
-            known = self._to_swarm_error(error, check.service.name)
+            known = contain_bug(error, "release", check.service.name)
             check.result = CheckResult(CheckOutcome.UNCLEAR, f"its check could not be sent: {known.message}")
 
     async def _start(self, context: Context, request: messages.StartReleaseRequest) -> messages.ReleaseReply:
@@ -201,50 +182,77 @@ class ReleaseRunner(LeaderRunner[ReleaseEvent]):
             for old_id, names, end in rules.find_superseded(rules.list_records(self._state, record.release.stack)):
                 if end is None:
                     self._superseded[old_id].update(names)
+                    self._superseded_changed.notify_all()
                 else:
-                    await self._save(old_id, end)
+                    await self._commit(partial(save_status, self._state, old_id, end, self._requests.now()))
         current = map(self._state.resources.get, (*running, *(each.release.id for each in new)))
         return [each.id for each in current if each is not None and is_active_release(each)]
 
     async def _run(self, resource: Resource) -> None:
-        # Most managers never run a release, so they don't load the state machine.
-        from swarmbus.features.releases.workflows.rollout.rollout import OtherReleases, Rollout  # noqa: PLC0415
+        while True:
+            with suppress(SwarmError):
+                await self._requests.readable(stale=False)  # The outcome of the last write can be unknown.
+                if (record := self._find_active(resource.id)) is None:
+                    return
+                error = await self._attempt(record)
+                if error is not None and (record := self._find_active(resource.id)):
+                    errors = (*record.status.errors, error)
+                    failed = replace(record.status, state=ReleaseState.FAILED, errors=errors, addresses=())
+                    await self._save(record.release, failed)
+            await asyncio.sleep(RETRY_S)
 
-        (record,) = decode_releases((resource,))
-        release, status = record.release, record.status
-        plan, log = record.unpack_plan(), self._get_log(release.id)
-        find_verified = partial(rules.find_verified, self._state, record)
-        earlier = [each for each in rules.list_records(self._state, plan.stack) if each.release.number < release.number]
-        others = OtherReleases(self._superseded[release.id], find_verified, find_precedent(plan, earlier))
-        output = _ReleaseOutput(log)
+    def _find_active(self, release_id: ResourceId) -> ReleaseRecord | None:
+        resource = self._state.resources.get(release_id)
+        return decode_releases((resource,))[0] if resource is not None and is_active_release(resource) else None
 
-        async def save(new: ReleaseStatus) -> None:
-            nonlocal status
-            await self._save(release.id, new)
-            status = new
+    async def _attempt(self, record: ReleaseRecord) -> ReleaseError | None:
+        """Run a release from its stored status, and return the error that must end it, if any."""
+        release, log = record.release, self._get_log(record.release.id)
+        superseded = self._superseded[release.id]
+
+        def add_event(encoded: bytes) -> None:
+            event = decode(ReleaseEvent, encoded)
+            log.add(event, replaces=lambda last: event.progress is not None and last.progress is not None)
+
+        async def save(request: messages.SaveStatusRequest) -> Empty:
+            await self._save(release, request.status)
             log.changed.notify_all()
+            return Empty()
 
-        while status.state.is_active:
-            try:
-                async with self._connect(record.user_key, output) as context:
-                    await Rollout(context, plan, output, status, save, others).run()
-            except Exception as error:  # noqa: BLE001 - a bug in one release must not stop the leader again and again
-                known = self._to_swarm_error(error, resource.name)
-                if not is_transient(known):
-                    errors = (*status.errors, encode_error(known))
-                    with suppress(SwarmError):
-                        await save(replace(status, state=ReleaseState.FAILED, errors=errors, addresses=()))
-                await asyncio.sleep(RETRY_S)
-        self._log.info("release ended", stack=release.stack, number=release.number, state=status.state.value)
+        async def wait_for_superseded(known: messages.ServiceNames) -> messages.ServiceNames:
+            if superseded.issubset(known.names):
+                await wait_at_most(SUPERSEDED_WAIT_S, self._superseded_changed)
+            return messages.ServiceNames(names=tuple(sorted(superseded)))
 
-    async def _save(self, release_id: ResourceId, status: ReleaseStatus) -> None:
-        await self._commit(lambda: save_status(self._state, release_id, status, self._requests.now()))
+        async def find_verified(_: JobRequest) -> messages.ServiceNames:
+            return messages.ServiceNames(names=tuple(sorted(rules.find_verified(self._state, record))))
+
+        try:
+            earlier = [x for x in rules.list_records(self._state, release.stack) if x.release.number < release.number]
+            precedent = find_precedent(record.unpack_plan(), earlier)
+            result = await self._runner.run(
+                f"{__package__}.workflows.rollout.job:attempt_release",
+                ReleaseAttempt(record=record, precedent=precedent, superseded=tuple(sorted(superseded))),
+                key=release.id,
+                user_key=record.user_key,
+                on_event=add_event,
+                handlers={
+                    messages.SAVE_STATUS.name: save,
+                    messages.WAIT_FOR_SUPERSEDED.name: wait_for_superseded,
+                    messages.FIND_VERIFIED.name: find_verified,
+                },
+            )
+        except Exception as error:  # noqa: BLE001 - a bug in one release must not stop the leader again and again
+            if not is_transient(known := contain_bug(error, "release", release.id)):
+                return encode_error(known)
+            log.add(ReleaseEvent(note=f"retrying after an error: {known}"))
+            return None
+        return decode(ReleaseAttemptResult, result).error
+
+    async def _save(self, release: Release, status: ReleaseStatus) -> None:
+        await self._commit(lambda: save_status(self._state, release.id, status, self._requests.now()))
+        if not status.state.is_active:
+            self._log.info("release ended", stack=release.stack, number=release.number, state=status.state.value)
 
 
-def _start_runner(dependencies: ControllerDependencies) -> ReleaseRunner:
-    runner = ReleaseRunner(dependencies.requests, dependencies.settings.control_socket)
-    dependencies.replica.add_listener(runner.on_store_changes)
-    return runner
-
-
-PART = ControllerPart(start=_start_runner)
+PART = ControllerPart(start=ReleaseController)

@@ -8,6 +8,7 @@ from swarmbus.features.releases.build_records import BuildRecord
 from swarmbus.features.releases.records import Release, ReleaseError, ReleasePlan, ReleaseStatus
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import Empty, declare_user_query, declare_user_write
+from swarmbus.kit.messages.runner import JobRequest, declare_job_call
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.value import Value
 
@@ -109,6 +110,21 @@ class BuildList(Value, frozen=True, kw_only=True):
     records: tuple[BuildRecord, ...] = ()
 
 
+class SaveStatusRequest(JobRequest, frozen=True, kw_only=True):
+    """Store the status of the release that a job runs."""
+
+    status: ReleaseStatus
+
+
+class ServiceNames(JobRequest, frozen=True, kw_only=True):
+    """Services of the release that a job runs. A request has those that the job already knows."""
+
+    names: tuple[str, ...] = ()
+
+
+SAVE_STATUS = declare_job_call("runner.save_release_status", SaveStatusRequest, Empty)
+WAIT_FOR_SUPERSEDED = declare_job_call("runner.wait_for_superseded", ServiceNames, ServiceNames)
+FIND_VERIFIED = declare_job_call("runner.find_verified", JobRequest, ServiceNames)
 SAVE_BUILD = declare_user_write("control.save_build_record", SaveBuildRequest, Empty)
 LIST_BUILDS = declare_user_query("control.list_build_records", ListBuildsRequest, BuildList)
 START_RELEASE = declare_user_write("control.start_release", StartReleaseRequest, ReleaseReply)

@@ -33,5 +33,8 @@ PART = MethodsPart(
         FeatureMethod(call=messages.FOLLOW_RELEASE, role=UserRole.OPERATOR, stack_access=StackAccess.OWN_STACK),
         FeatureMethod(call=messages.GET_RELEASE, role=UserRole.OPERATOR, stack_access=StackAccess.OWN_STACK),
         FeatureMethod(call=messages.LIST_RELEASES, role=UserRole.VIEWER, stack_access=StackAccess.OWN_STACK),
+        FeatureMethod(call=messages.SAVE_STATUS),
+        FeatureMethod(call=messages.WAIT_FOR_SUPERSEDED),
+        FeatureMethod(call=messages.FIND_VERIFIED),
     )
 )

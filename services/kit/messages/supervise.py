@@ -108,6 +108,8 @@ class NodeReport(Value, frozen=True, kw_only=True):
     """Whether any alert exists, so that a manager needs the alerts process; None means no change."""
     lineage: str | None = None
     """Reported with ``role``. See ``RaftStatus.get_lineage_for``."""
+    needs_runner: bool | None = None
+    """Whether this manager leads and has work for the runner process; None means no change."""
 
 
 class StartProcessRequest(Value, frozen=True, kw_only=True):

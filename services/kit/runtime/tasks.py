@@ -6,11 +6,21 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, Self
 
-from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.errors import Internal, SwarmError
 from swarmbus.kit.runtime.log import Log
 
 _EXPECTED = (SwarmError, OSError, EOFError)
 """Errors with external causes, which the task's owner handles. Any other exception is a bug."""
+
+
+def contain_bug(error: Exception, noun: str, name: str) -> SwarmError:
+    """Return the error to report for failed work. A bug is only logged, or it would stop every leader in turn."""
+    if (task := asyncio.current_task()) and task.cancelling():  # A failed cleanup has hidden the cancellation.
+        raise asyncio.CancelledError from error
+    if isinstance(error, SwarmError):
+        return error
+    Log(f"{noun}s").crash("stored work crashed", error, record=name)
+    return Internal(f"the {noun} crashed: see the leader's log")
 
 
 class TaskOwner:

@@ -67,7 +67,7 @@ def report_warning(context: Context, text: str) -> None:
 class OperationKind[ArgumentsT: Value, CheckpointT, ResultT]:
     """A kind of stored operation. Its three types are stored, so they hold no secrets, and new fields need defaults.
 
-    ``run`` and ``undo`` execute in the leader's dispatcher, as a client with the user's permissions:
+    ``run`` and ``undo`` execute in the leader's runner process, as a client with the user's permissions:
 
     - They can be canceled at any ``await``, and are then called again with the last checkpoint. So each step must be
       repeatable, and cleanup belongs in ``undo``, never in ``finally``.

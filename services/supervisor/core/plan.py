@@ -34,11 +34,18 @@ _DEPENDENCIES: dict[str, frozenset[str]] = {
     "overlay": frozenset({"gateway"}),
 }
 MANAGER_STOP_STAGES = (("dispatcher",), ("ca",), ("raft",))
+_RUNNER = ProcessPart(
+    name="runner",
+    package="swarmbus.runner",
+    dependencies=frozenset({"gateway", "dispatcher"}),
+    is_needed=lambda report: report.needs_runner,
+)
 
 
 @cache
 def load_feature_processes() -> Mapping[str, ProcessPart]:
-    return {part.name: part for part in load_parts(ProcessPart)}
+    """Return the runner, which runs the work of features, and the processes of the features themselves."""
+    return {part.name: part for part in (_RUNNER, *load_parts(ProcessPart))}
 
 
 def list_on_demand_processes() -> tuple[str, ...]:

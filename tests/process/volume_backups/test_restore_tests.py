@@ -21,7 +21,8 @@ pytestmark = [
 FILE = "{{.Service.Name}}-{{.Task.Slot}}"
 
 
-def test_restore_test_gives_native_process_restored_data_under_every_name(tmp_path: Path) -> None:
+@pytest.mark.parametrize("victim", ["dispatcher", "runner"])
+def test_restore_test_gives_native_process_restored_data_under_every_name(tmp_path: Path, victim: str) -> None:
     with Swarm(tmp_path / "swarm", use_cheap_keys(tmp_path)) as swarm:
         node = swarm.start("n1")
         live = node.state_dir / "worker/volumes/shop_data-1"
@@ -46,7 +47,7 @@ def test_restore_test_gives_native_process_restored_data_under_every_name(tmp_pa
         with ThreadPoolExecutor(1) as pool:
             command = pool.submit(run_swarmctl, *volume, "test-restore", live.name, "--check", check, timeout_s=200.0)
             wait_until(lambda: "step: running db" in node.swarmctl("why"), "the copy starts", timeout_s=120.0)
-            node.kill_process("dispatcher")  # The next dispatcher must finish the test.
+            node.kill_process(victim)  # Its successor must finish the test.
             done = command.result()
         assert done.returncode == 0, done.stderr
         assert "succeeded" in node.swarmctl("operation", "ls")

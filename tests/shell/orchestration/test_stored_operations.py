@@ -1,4 +1,4 @@
-"""Tests stored operations, which a real dispatcher runs through a real gateway."""
+"""Tests stored operations, which a real dispatcher and runner run through a real gateway."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from swarmbus.client.connection import RUNS_ON_LEADER, is_isolated_from_host
 from swarmbus.client.task_exec import LEADER_OUTPUT_BYTES_MAX, Exec
 from swarmbus.dispatcher.core.control import stored_operations as rules
 from swarmbus.dispatcher.core.safe_mode import SafeModeStatus
-from swarmbus.dispatcher.shell import stored_operations as runner
+from swarmbus.dispatcher.shell import stored_operations as controller
 from swarmbus.dispatcher.shell.app import DispatcherApp
 from swarmbus.kit import errors
 from swarmbus.kit.messages.control import Filters
@@ -35,6 +35,7 @@ from swarmbus.kit.model.stored_operations import (
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.transaction import build_remove_op, create
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.operations.stored import attempt
 from swarmbus.operations.stored.kinds import Journal, OperationKind, report_warning
 from swarmbus.operations.stored.progress import record_progress
 from swarmbus.operations.stored.submission import follow_operation, run_operation, submit_operation
@@ -113,10 +114,11 @@ class Work:
 def check(run: Any, monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[Work], Awaitable[None]]], None]:
     def create_work(blog: Blog) -> Work:
         work = Work(blog)
-        monkeypatch.setattr(runner, "load_operation_kind", {x.name: x for x in (work.kind, work.admin_kind)}.get)
+        for module in controller, attempt:
+            monkeypatch.setattr(module, "load_operation_kind", {x.name: x for x in (work.kind, work.admin_kind)}.get)
         return work
 
-    monkeypatch.setattr(runner, "RETRY_S", 0.01)
+    monkeypatch.setattr(controller, "RETRY_S", 0.01)
     return lambda test: run(lambda blog: test(create_work(blog)))
 
 

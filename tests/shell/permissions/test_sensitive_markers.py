@@ -69,6 +69,7 @@ from swarmbus.web.config import WebSettings
 from swarmbus.web.shell.app import WebApp
 from tests.shell.permissions.test_gateway_authorization import IdleNode, NoPlane
 from tests.support.components.dispatching import DispatcherHarness, house, wait_for_leader
+from tests.support.components.runner import RunnerHarness, run_runner
 from tests.support.fakes.clock_and_ids import SeededIds
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
 from tests.support.fakes.pki import CLUSTER, Authority
@@ -177,6 +178,7 @@ class Manager(msgspec.Struct):
     paths: list[str]
     refs: list[str]
     swarm: DispatcherHarness
+    runner: RunnerHarness
 
     async def call(self, user: str, method: Any, request: Any) -> str:
         """Return the reply, all items of the stream, or the error, as text."""
@@ -253,6 +255,7 @@ async def run_manager(directory: Path) -> AsyncIterator[Manager]:
             [each.resource.canonical for each in routes if each.method == "GET"],
             ["shop_web", "shop_pending", "shop_key", "worker", *swarm.store.state.tasks],
             swarm,
+            await stack.enter_async_context(run_runner(network, directory)),
         )
 
 

@@ -87,6 +87,7 @@ class Blog:
 
     def __init__(self, manager: Manager) -> None:
         self.swarm, self.client, self.state = manager.swarm, manager.client, manager.swarm.store.state
+        self.runner = manager.runner
         self._output: list[str] = []
 
     async def deploy(self, content: str, **options: Any) -> int:

@@ -17,7 +17,7 @@ from swarmbus.dispatcher.core.control.networks import create_network
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies
-from swarmbus.dispatcher.shell.leader_runner import connect_as_client
+from swarmbus.dispatcher.shell.stored_work import connect_as_client
 from swarmbus.features.applications.cluster_builds import admission, build_spec, messages, task_status
 from swarmbus.features.applications.cluster_builds.build_spec import BuildClaim, list_builds
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, BuildStatus, StoredImage

@@ -37,7 +37,7 @@ class OtherReleases(Struct, frozen=True):
 
     superseded: Container[str] = ()
     """The services for which a newer release has another result. This can grow during the run."""
-    find_verified: Callable[[], Collection[str]] = tuple
+    find_verified: Callable[[], Awaitable[Collection[str]]] | None = None
     """Returns the services whose version a newer release has verified."""
     precedent: Precedent = Precedent()
 
@@ -145,7 +145,8 @@ class Rollout:
                 return events.Checked(await check_settings(context, request.targets, plan))
             case events.Inspect():
                 data = {each.name: await fetch_current_data(context, each, spec) for each, spec in request.restored}
-                return events.Inspected(data, frozenset(self._others.find_verified()))
+                find_verified = self._others.find_verified
+                return events.Inspected(data, frozenset(await find_verified() if find_verified else ()))
             case events.Undo():
                 return events.Undone(*await undo_steps(context, plan, request.status, self._others.superseded))
             case _:

@@ -1,7 +1,6 @@
-"""Runs stored work, such as releases and operations, while this manager is the leader.
+"""Schedules stored work, such as releases and operations, while this manager is the leader.
 
-The work runs as a client of the control socket, in the name of its user. So the gateway and the leader judge each of its
-requests with that user's current permissions. A new leader continues the work from its stored record.
+The runner process runs each attempt (``runner_jobs.py``). A new leader continues the work from its stored record.
 """
 
 from __future__ import annotations
@@ -10,12 +9,13 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from swarmbus.dispatcher.shell.controller_part import Controller
 from swarmbus.dispatcher.shell.requests import RequestProcessor
-from swarmbus.kit.errors import Internal, SwarmError, Unavailable, Unimplemented
+from swarmbus.dispatcher.shell.runner_jobs import RunnerJobs
+from swarmbus.kit.errors import SwarmError, Unavailable, Unimplemented
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource, Service
 from swarmbus.kit.runtime.log import Log
@@ -25,7 +25,7 @@ from swarmbus.kit.state.transaction import Op
 from swarmbus.kit.store.replica import ChangeBatch
 
 if TYPE_CHECKING:
-    from swarmbus.operations.context import Context, ProgressReporter
+    from swarmbus.operations.context import Context
 
 
 RETRY_S: Final = 1.0
@@ -61,14 +61,14 @@ class EventLog[EventT]:
         return f"{self._run_id}:{found[-1][0] if found else last}", tuple(event for _, event in found)
 
 
-class LeaderRunner[EventT](Controller, ABC):
+class StoredWorkController[EventT](Controller, ABC):
     """Keeps one asyncio task and one event log for each active record."""
 
-    def __init__(self, noun: str, requests: RequestProcessor, control_socket: str) -> None:
+    def __init__(self, noun: str, requests: RequestProcessor, runner: RunnerJobs) -> None:
         self._noun = noun
         self._requests = requests
         self._state = requests.state
-        self._control_socket = control_socket
+        self._runner = runner
         self._log = Log(f"{noun}s")
         self._changed = asyncio.Event()
         self._logs: dict[ResourceId, EventLog[EventT]] = {}
@@ -135,35 +135,21 @@ class LeaderRunner[EventT](Controller, ABC):
             await wait_at_most(min(FOLLOW_S, (remaining_s or FOLLOW_S) / 2), log.changed)
         return log.read(cursor)
 
-    def _connect(self, user_key: bytes, output: ProgressReporter) -> AbstractAsyncContextManager[Context]:
-        return connect_as_client(self._requests, self._control_socket, user_key, output)
-
     async def _commit(self, build_writes: Callable[[], Sequence[Op]]) -> None:
         """Store writes that are based on the current state. Raises Unavailable if this manager isn't the leader."""
         await self._requests.readable(stale=False)
         if not await self._requests.commit(build_writes(), f"{self._noun}s"):
             raise Unavailable(f"the {self._noun} was changed concurrently")
 
-    def _to_swarm_error(self, error: Exception, name: str) -> SwarmError:
-        """Return the error to store. A bug is only logged, because it would otherwise stop every leader in turn."""
-        if isinstance(error, SwarmError):
-            return error
-        self._log.crash("stored work crashed", error, record=name)
-        return Internal(f"the {self._noun} crashed: see the leader's log")
-
 
 @asynccontextmanager
 async def connect_as_client(
-    requests: RequestProcessor, control_socket: str, user_key: bytes = b"", output: ProgressReporter | None = None
+    requests: RequestProcessor, control_socket: str, user_key: bytes = b""
 ) -> AsyncIterator[Context]:
     """Make the current task a client with a user's permissions. An empty key has those of the control socket."""
     # Most managers never run such work, so they don't load the client.
-    from swarmbus.client.client import Client  # noqa: PLC0415
-    from swarmbus.client.connection import IN_NAME_OF, RUNS_ON_LEADER  # noqa: PLC0415
-    from swarmbus.operations.context import CallbackReporter, Context  # noqa: PLC0415
+    from swarmbus.operations.stored.jobs import connect_on_leader  # noqa: PLC0415
 
     runtime = requests.runtime
-    IN_NAME_OF.set(user_key)
-    RUNS_ON_LEADER.set(True)
-    async with Client(control_socket, bus=runtime.bus, clock=runtime.clock, ids=runtime.ids) as client:
-        yield Context(client, output or CallbackReporter(None), runtime.clock)
+    async with connect_on_leader(control_socket, user_key, runtime.bus, runtime.clock, runtime.ids) as context:
+        yield context

@@ -1,0 +1,18 @@
+"""The arguments and the result of the job that runs a release."""
+
+from __future__ import annotations
+
+from swarmbus.features.releases.core.rollout.precedent import Precedent
+from swarmbus.features.releases.records import ReleaseError, ReleaseRecord
+from swarmbus.kit.model.value import Value
+
+
+class ReleaseAttempt(Value, frozen=True, kw_only=True):
+    record: ReleaseRecord
+    precedent: Precedent
+    superseded: tuple[str, ...] = ()
+
+
+class ReleaseAttemptResult(Value, frozen=True, kw_only=True):
+    error: ReleaseError | None = None
+    """The error that ends the release. Without one, a release that is still active runs again."""

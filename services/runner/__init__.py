@@ -1,0 +1,1 @@
+"""The runner process. See README.md."""
