@@ -33,6 +33,10 @@ CLOCK_INTERVAL_S: Final = 1.0
 type JobHandlers = Mapping[str, Callable[[Any], Coroutine[Any, Any, Value]]]
 
 
+class RunnerStopped(Unavailable):
+    """The runner process stopped during the job."""
+
+
 class RunnerCrashes(Internal):
     """The work has crashed the runner process too often."""
 
@@ -168,7 +172,7 @@ class RunnerJobs:
             if self._crashes.pop_failure(job.message.key):
                 job.outcome = RunnerCrashes(f"the runner process crashed {CRASHES_MAX} times: see the leader's log")
             else:
-                job.outcome = Unavailable("the runner process stopped")
+                job.outcome = RunnerStopped("the runner process stopped")
         self._changed.notify_all()
 
     def _receive_event(self, context: Context, output: messages.JobOutput) -> None:

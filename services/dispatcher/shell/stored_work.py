@@ -143,13 +143,11 @@ class StoredWorkController[EventT](Controller, ABC):
 
 
 @asynccontextmanager
-async def connect_as_client(
-    requests: RequestProcessor, control_socket: str, user_key: bytes = b""
-) -> AsyncIterator[Context]:
-    """Make the current task a client with a user's permissions. An empty key has those of the control socket."""
+async def connect_as_client(requests: RequestProcessor, control_socket: str) -> AsyncIterator[Context]:
+    """Make the current task a client of the control socket, for requests that are too brief to be worth a job."""
     # Most managers never run such work, so they don't load the client.
     from swarmbus.operations.stored.jobs import connect_on_leader  # noqa: PLC0415
 
     runtime = requests.runtime
-    async with connect_on_leader(control_socket, user_key, runtime.bus, runtime.clock, runtime.ids) as context:
+    async with connect_on_leader(control_socket, b"", runtime.bus, runtime.clock, runtime.ids) as context:
         yield context

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, MagicMock
+from unittest.mock import DEFAULT, AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck, authorize_exec_session
-from swarmbus.features.applications.cluster_builds import coordinator, image_pipe, messages, task_status
+from swarmbus.dispatcher.shell.runner_jobs import RunnerStopped
+from swarmbus.features.applications.cluster_builds import coordinator, messages, task_status
 from swarmbus.features.applications.cluster_builds.build_spec import list_builds
 from swarmbus.features.applications.cluster_builds.dockerfile.permission import create_grant_spec
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
@@ -26,6 +27,7 @@ from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import SecretSpec
 from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION, is_root_build
 from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.kit.wire.codec import encode
 from tests.support.components.user_requests import (
     CLUSTER,
     OPERATOR,
@@ -52,7 +54,8 @@ class Builds(Manager):
         super().__init__(build_state(create_build_node("n1"), *accounts, *objects))
         self.host, self.leader = HOST, self._requests.leader
         self.leader.list_node_usage = lambda: (NodeUsage(node_id="n1", host=self.host),)
-        dependencies = SimpleNamespace(requests=self._requests, settings=SimpleNamespace(control_socket=""))
+        self.runner = AsyncMock(**{"run.return_value": encode(messages.StoredImage(digest="stored"))})
+        dependencies = SimpleNamespace(requests=self._requests, runner=self.runner)
         self.coordinator = coordinator.BuildCoordinator(dependencies)
 
     def request(self, user: User, method: Any, message: Any) -> Any:
@@ -247,16 +250,17 @@ def test_only_trusted_unconfined_build_uses_cluster_store(is_trusted: bool, is_c
 def test_leader_stores_image_with_permissions_and_stack_of_its_owner(monkeypatch: pytest.MonkeyPatch) -> None:
     builds, request = start_build(SITE_OPERATOR), messages.StoreImageRequest(ticket="t", image_id=f"sha256:{'0' * 64}")
     monkeypatch.setattr(task_status, "describe_build", lambda *_: messages.BuildStatus(task_id="task"))
-    monkeypatch.setattr(coordinator, "connect_as_client", connect := MagicMock())
-    monkeypatch.setattr(image_pipe, "pipe_image", pipe := AsyncMock(return_value=messages.StoredImage()))
+    builds.runner.run.side_effect = RunnerStopped("killed"), DEFAULT
 
     async def store() -> None:
         async with TaskOwner("builds") as builds.coordinator._tasks:
             assert (await builds.send(OPERATOR, messages.STORE_BUILD_IMAGE, request)).interruption
-            await builds.send(SITE_OPERATOR, messages.STORE_BUILD_IMAGE, request)
+            for expected in messages.StoredImage(), messages.StoredImage(digest="stored"):
+                assert await builds.send(SITE_OPERATOR, messages.STORE_BUILD_IMAGE, request) == expected
 
     run_async(store())
-    assert (connect.call_args.args[-1], pipe.call_args.args[-1]) == (SITE_OPERATOR.public_key, "site")
+    call = builds.runner.run.call_args
+    assert (call.kwargs["user_key"], call.args[1].stack) == (SITE_OPERATOR.public_key, "site")
 
 
 def test_operator_can_remove_build_of_own_stack_only() -> None:

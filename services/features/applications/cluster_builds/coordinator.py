@@ -17,7 +17,7 @@ from swarmbus.dispatcher.core.control.networks import create_network
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies
-from swarmbus.dispatcher.shell.stored_work import connect_as_client
+from swarmbus.dispatcher.shell.runner_jobs import RunnerStopped
 from swarmbus.features.applications.cluster_builds import admission, build_spec, messages, task_status
 from swarmbus.features.applications.cluster_builds.build_spec import BuildClaim, list_builds
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, BuildStatus, StoredImage
@@ -29,15 +29,15 @@ from swarmbus.features.applications.cluster_builds.node_choice import (
     Candidate,
 )
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.errors import Internal, SwarmError, Unavailable
+from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.messages.control import CreateServiceRequest
 from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.transaction import build_remove_op
+from swarmbus.kit.wire.codec import decode
 
 CHECK_INTERVAL_S: Final = 1.0
 STATUS_DELAY_S: Final = 2.0
@@ -49,7 +49,7 @@ class BuildCoordinator(Controller):
     def __init__(self, dependencies: ControllerDependencies) -> None:
         self._requests = requests = dependencies.requests
         self._state = requests.state
-        self._control_socket = dependencies.settings.control_socket
+        self._runner = dependencies.runner
         self._queue = BuildQueue()
         self._starting = asyncio.Lock()
         self._has_builds = asyncio.Event()
@@ -192,14 +192,13 @@ class BuildCoordinator(Controller):
         return upload.result() if image_id == request.image_id and not upload.cancelled() else StoredImage()
 
     async def _upload(self, user_key: bytes, task_id: TaskId, image_id: str, stack: str) -> StoredImage:
-        # Most managers never store an image, so they don't load the client.
-        from swarmbus.features.applications.cluster_builds.image_pipe import pipe_image  # noqa: PLC0415
-
+        transfer = messages.ImageTransfer(task_id=task_id, image_id=image_id, stack=stack)
         try:
-            async with connect_as_client(self._requests, self._control_socket, user_key) as context:
-                return await pipe_image(context, task_id, image_id, stack)
-        except SwarmError:
-            raise
-        except Exception as error:  # noqa: BLE001 - the output of a task must not stop the leader
-            Log("builds").crash("image upload crashed", error, task=task_id)
-            raise Internal("the upload of the image crashed: see the leader's log") from None
+            stored = await self._runner.run(
+                f"{__package__}.image_pipe:transfer_image", transfer, key=task_id, user_key=user_key
+            )
+        except RunnerStopped:
+            return StoredImage()  # The client's next request starts the transfer again.
+        except Unavailable as error:
+            return StoredImage(interruption=str(error))
+        return decode(StoredImage, stored)

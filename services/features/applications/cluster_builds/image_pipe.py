@@ -1,17 +1,23 @@
-"""Streams an image from a build task to the image store. The leader neither stores nor parses the archive."""
+"""Streams an image from a build task to the image store. The runner neither stores nor parses the archive."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 
 from swarmbus.client.task_exec import ExecFailed
-from swarmbus.features.applications.cluster_builds.messages import EXPORT_COMMAND, StoredImage
+from swarmbus.features.applications.cluster_builds.messages import EXPORT_COMMAND, ImageTransfer, StoredImage
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import LogStream
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.images.push import StreamedImage, upload_image
+from swarmbus.operations.stored.jobs import RunningJob
+
+
+async def transfer_image(job: RunningJob) -> StoredImage:
+    transfer = job.decode_arguments(ImageTransfer)
+    return await pipe_image(job.context, transfer.task_id, transfer.image_id, transfer.stack)
 
 
 async def pipe_image(context: Context, task_id: TaskId, image_id: str, stack: str) -> StoredImage:

@@ -78,6 +78,14 @@ class StoreImageRequest(Value, frozen=True, kw_only=True):
     image_id: Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 
 
+class ImageTransfer(Value, frozen=True, kw_only=True):
+    """The arguments of the job that copies an image from a build task to a stack's store."""
+
+    task_id: TaskId
+    image_id: str
+    stack: str
+
+
 class StoredImage(Value, frozen=True, kw_only=True):
     port: int = 0
     digest: str = ""
