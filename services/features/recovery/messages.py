@@ -2,11 +2,26 @@
 
 from __future__ import annotations
 
-from swarmbus.kit.messages.method import MANAGERS, Owner, declare_leader_call
+from swarmbus.features.recovery.records import Status
+from swarmbus.kit.messages.method import MANAGERS, Empty, Owner, declare_leader_call
+from swarmbus.kit.messages.runner import JobRequest, declare_job_call
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 
 STATE_KIND, IMAGES_KIND = "state", "images"
+
+
+class UploadTurn(Value, frozen=True, kw_only=True):
+    """The version of the store that the upload job must have before it continues."""
+
+    version: int
+    check_requested_at: float = 0.0
+
+
+class SaveUploadStatusRequest(JobRequest, frozen=True, kw_only=True):
+    """Store the status of cluster backups."""
+
+    status: Status
 
 
 class KitSecretsRequest(Value, frozen=True, kw_only=True):
@@ -81,3 +96,6 @@ READ_KIT_SECRETS = declare_leader_call(
     "recovery.read_kit_secrets", KitSecretsRequest, KitSecrets, Owner.DISPATCHER, MANAGERS
 )
 """Only admins may call this. They can also read every secret from a cluster backup."""
+CONFIRM_LEADERSHIP = declare_job_call("runner.confirm_leadership", JobRequest, UploadTurn)
+WAIT_FOR_INSPECTION = declare_job_call("runner.wait_for_inspection", JobRequest, UploadTurn)
+SAVE_STATUS = declare_job_call("runner.save_upload_status", SaveUploadStatusRequest, Empty)

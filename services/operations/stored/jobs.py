@@ -12,6 +12,7 @@ from swarmbus.client.client import Client
 from swarmbus.client.connection import IN_NAME_OF, RUNS_ON_LEADER
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.connection import Connection
+from swarmbus.kit.bus.reconnect import Dial
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.messages.runner import REPORT_EVENT, JobOutput, JobRequest, RunnerJob
@@ -28,6 +29,8 @@ class RunningJob:
 
     context: Context
     """A client with the permissions of the job's user."""
+    dial_store: Dial
+    """Connects to the raft process, for the cluster's own work. Work in the name of a user must not use it."""
     _job: RunnerJob
     _dispatcher: Connection
 

@@ -41,6 +41,7 @@ class RunnerApp:
         self._runtime = runtime
         self._clock = _LeaderClock(runtime.clock)
         self._dispatcher = SharedConnection(make_local_dialer(runtime.bus, settings.socket("dispatcher")))
+        self._dial_store = make_local_dialer(runtime.bus, settings.socket("raft"))
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def start(self) -> None:
@@ -75,7 +76,7 @@ class RunnerApp:
                 self._locks.setdefault(job.key, asyncio.Lock()),  # A canceled attempt may still be cleaning up.
                 connect_on_leader(self._control_socket, job.user_key, runtime.bus, self._clock, runtime.ids) as context,
             ):
-                result = await import_attribute(job.function)(RunningJob(context, job, dispatcher))
+                result = await import_attribute(job.function)(RunningJob(context, self._dial_store, job, dispatcher))
             output = JobOutput(job_id=job.id, value=encode(result))
         except Exception as error:  # noqa: BLE001 - a bug in one job must not interrupt the others
             output = JobOutput(job_id=job.id, error=StoredError.from_error(contain_bug(error, "job", job.key)))

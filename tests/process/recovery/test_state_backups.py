@@ -1,4 +1,4 @@
-"""Backs up a large state and the images of both stores to MinIO, across a restart of the dispatcher, and recovers them."""
+"""Backs up a large state and the images of both stores to MinIO, across restarts of the leader, and recovers them."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_large_state_and_images_of_both_stores_are_recovered(tmp_path: Path) -> 
             run_async(create_stopped_service(node, "team", team))
             changed_at = run_async(create_stopped_service(node, "", own))
             wait_until(lambda: read_status(node).images.pending_since, "the image upload starts")
-            node.kill_process("dispatcher")
+            node.kill_process("runner")
             wait_until(lambda: read_status(node).state.as_of > changed_at, lambda: str(read_status(node)), 90)
 
             saved, before = read_status(node), shop.list_bucket()

@@ -28,7 +28,16 @@ from swarmbus.kit.model.objects import Resource, Secret
 from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import decode_bytes
+from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.view import StoreView
+
+
+class UploadTarget(Value, frozen=True, kw_only=True):
+    """The arguments of the job that uploads the state."""
+
+    settings: Settings
+    destination: ClusterDestination
+    master_key: str
 
 
 def find_resource(view: StoreView, name: str) -> Resource | None:
