@@ -379,7 +379,7 @@ class RequestProcessor:
             if result.conflict is None:
                 return self._get_object_as_written(outcome.obj, result.version)
             if result.conflict.reason not in CONCURRENT_WRITE_CONFLICTS:
-                raise conflict_to_user_error(result.conflict)
+                raise conflict_to_user_error(result.conflict, self.state, outcome.obj)
         raise FailedPrecondition("the update conflicted with other writes because the object keeps changing: try again")
 
     async def _propose(self, context: Context, outcome: RequestResult, identity: Identity | None) -> TxResult:

@@ -111,7 +111,7 @@ def test_service_name_is_immutable_and_unique_ignoring_case() -> None:
     result = create_service(swarm.state, CreateServiceRequest(spec=a_service_spec("WEB")), ServiceId("x"), NOW)
     conflict = swarm.write(*result.ops).conflict
     assert conflict is not None
-    assert isinstance(conflict_to_user_error(conflict), AlreadyExists)
+    assert isinstance(conflict_to_user_error(conflict, swarm.state, None), AlreadyExists)
 
 
 def test_job_rejects_update_config() -> None:
@@ -219,7 +219,7 @@ def test_store_rejects_conflicting_published_port(held: PublishMode, requested: 
     conflict = swarm.write(*create_service(swarm.state, request, ServiceId("b"), NOW).ops).conflict
     assert (conflict is None) == is_ok
     if conflict is not None:
-        assert "already published by service 'a'" in str(conflict_to_user_error(conflict))
+        assert "already published by service 'a'" in str(conflict_to_user_error(conflict, swarm.state, None))
     swarm.update_service("a", _replace(swarm.service("a").spec, endpoint=ports((80, held), (81, held))))
 
 

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
+
 from swarmbus.kit import errors
-from swarmbus.kit.model.objects import Object
+from swarmbus.kit.model.objects import Object, Service, get_stack_name
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
+from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import ConflictReason, Op, TxConflict, build_remove_op, build_update_op, create
 
 ENVELOPE_BYTES = 4096
 """The maximum size of a transaction, excluding its objects."""
+_HOST_CONFLICT = re.compile(r"by service '(?P<holder>[^']+)', which serves (?P<host>[^\s/]+)")
 
 
 class RequestResult(Value, frozen=True, kw_only=True):
@@ -40,13 +45,13 @@ def check_version(object_type: str, obj: Object, given: int) -> None:
         )
 
 
-def conflict_to_user_error(conflict: TxConflict) -> errors.SwarmError:
-    """Convert a store conflict to a user-facing error."""
+def conflict_to_user_error(conflict: TxConflict, state: StoreState, written: Object | None) -> errors.SwarmError:
+    """Convert a store conflict to a user-facing error. ``written`` is the object of the rejected request."""
     match conflict.reason:
         case ConflictReason.NAME | ConflictReason.EXISTS:
             return errors.AlreadyExists(conflict.message)
         case ConflictReason.PORT:
-            hint = "choose another published port, or 0 for a free one"
+            hint = _suggest_port_remedy(conflict, state, written)
             return errors.InvalidArgument.at("endpoint.ports", conflict.message, hint=hint)
         case ConflictReason.MISSING:
             return errors.NotFound(conflict.message)
@@ -60,3 +65,19 @@ def conflict_to_user_error(conflict: TxConflict) -> errors.SwarmError:
             | ConflictReason.REPEATED
         ):
             return errors.Conflict(conflict.message)
+
+
+def _suggest_port_remedy(conflict: TxConflict, state: StoreState, written: Object | None) -> str:
+    if (found := _HOST_CONFLICT.search(conflict.message)) is None:
+        return "choose another published port, or 0 for a free one"
+    host, holder = found["host"], state.find_service_by_name(found["holder"])
+    # A new site gets the stored domains. An existing one, as in a rollback, would get a domain that isn't stored.
+    if isinstance(written, Service) and written.id not in state.services and _has_domain(written, host):
+        return f"to deploy without that domain, first run `swarmctl app domain rm -a {get_stack_name(written)} {host}`"
+    if holder is not None and _has_domain(holder, host):
+        return f"to take over that domain, first run `swarmctl app domain rm -a {get_stack_name(holder)} {host}`"
+    return "choose another host or path, or remove it from that service"
+
+
+def _has_domain(service: Service, host: str) -> bool:
+    return host in service.spec.annotations.labels.get(DOMAINS_LABEL, "").split()

@@ -110,7 +110,7 @@ class _Trial:
         result = track_released_ports(state, request, self._permissions.evaluate(handler, request), self._now)
         outcome, _ = state.apply(Transaction(client="check", sequence=state.version + 1, at=self._now, ops=result.ops))
         if outcome.conflict is not None:
-            raise conflict_to_user_error(outcome.conflict)
+            raise conflict_to_user_error(outcome.conflict, state, result.obj)
         if isinstance(result.obj, Service) and result.obj.id in state.services:
             get_stored_cost(state, result.obj)  # Fill the cache now, because the final measurement can't pause.
 

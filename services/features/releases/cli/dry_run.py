@@ -240,7 +240,7 @@ class DryRun:
     def _commit_and_settle(self, response: RequestResult) -> None:
         result = self._swarm.write(*response.ops)
         if result.conflict is not None:
-            raise conflict_to_user_error(result.conflict)
+            raise conflict_to_user_error(result.conflict, self._swarm.state, response.obj)
         self._swarm.settle()
 
     def _update_service(self, service_id: ServiceId, spec: ServiceSpec, had_canary: bool) -> None:
