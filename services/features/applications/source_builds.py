@@ -7,6 +7,8 @@ import os
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 
+from msgspec.structs import replace
+
 from swarmbus.features.applications.builders import sensitive_files, source_files
 from swarmbus.features.applications.builders.app_image import PackedApplication
 from swarmbus.features.applications.builders.architectures import (
@@ -28,7 +30,9 @@ from swarmbus.features.applications.cluster_builds.source_jobs import (
     start_source_job,
 )
 from swarmbus.features.applications.core.build_hints import hints_for_app
+from swarmbus.features.applications.core.build_inputs import collect_values, record_variables
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
+from swarmbus.features.releases.build_records import BuildVariables
 from swarmbus.features.releases.workflows.planning.build import NodeImage, PackagedApp, SourceBuild, SourceBuildsPart
 from swarmbus.features.releases.workflows.stack.versions import choose_image_tag
 from swarmbus.kit.model.text import format_names
@@ -113,7 +117,20 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
             result.advice,
             result.pins,
             is_trusted=not (isinstance(image, NodeImage) and await is_open_to_operators(context, source)),
+            variables=await _record_variables(context, source, result, on_cluster=isinstance(image, NodeImage)),
         )
+
+
+async def _record_variables(
+    context: Context, source: SourceBuild, result: BuildResult, *, on_cluster: bool
+) -> BuildVariables | None:
+    if result.written_variables is None:
+        return None
+    _, masked = await select_variables(context, source, on_cluster=on_cluster)
+    received = {name: value for name, value in source.variables.environment.items() if name not in masked}
+    values = collect_values(source.owners, received)
+    recorded = record_variables(values, result.written_variables, has_front_end=result.has_front_end)
+    return replace(recorded, secrets=source.options.build_secrets)
 
 
 async def _hash_inputs(context: Context, source: SourceBuild) -> str:

@@ -23,6 +23,17 @@ _PIN_KEY: Final = re.compile(r"[\w ().,+-]+#\w+", re.ASCII)
 _PIN_VALUE: Final = re.compile(r"[\w .+!=-]*", re.ASCII)
 
 
+class BuildVariables(Value, frozen=True, kw_only=True):
+    """The variables that determine an image. Only users who may read their values can read this."""
+
+    digests: dict[str, str] = {}
+    """The digest of each variable's value, or an empty string if it wasn't set."""
+    prefixes: tuple[str, ...] = ()
+    """Any other variable whose name starts with one of these wasn't set, and would change the image."""
+    secrets: tuple[str, ...] = ()
+    """The names of the build secrets, which the next build needs too."""
+
+
 class BuildRecord(Value, frozen=True, kw_only=True):
     digest: str = ""
     """The digest of the image, or empty if the build failed."""
@@ -34,6 +45,8 @@ class BuildRecord(Value, frozen=True, kw_only=True):
     """The stack's latest release when the leader stored the record, or 0."""
     input_digest: str = ""
     """The digest of the files and settings from which the image was last built, if they are known."""
+    variables: BuildVariables | None = None
+    """None if they are unknown, or if the image was built from a Dockerfile."""
 
     def unpack_log(self) -> str:
         return mask_secrets(_decompress(self.packed_log).decode(errors="replace"))

@@ -66,8 +66,9 @@ class Releases:
     async def save_build(self, stack: str, record: BuildRecord) -> None:
         """Store a build record. ``deploy_stack`` calls this."""
         request = releases.SaveBuildRequest(stack=stack, record=record)
-        if record.input_digest:
-            with ignore_unknown_field("SaveBuildRequest.record.input_digest"):
+        if record.input_digest or record.variables:
+            with ignore_unknown_field("SaveBuildRequest.record.input_digest", "SaveBuildRequest.record.variables"):
                 await self._connection.order(releases.SAVE_BUILD, request)
                 return
-        await self._connection.order(releases.SAVE_BUILD, replace(request, record=replace(record, input_digest="")))
+        record = replace(record, input_digest="", variables=None)
+        await self._connection.order(releases.SAVE_BUILD, replace(request, record=record))

@@ -69,6 +69,18 @@ def test_push_deploys_only_commit_and_can_be_repeated_after_failure(cluster: Bui
     assert not list(tmp_path.glob("swarmbus-commit-*"))
 
 
+def test_changed_build_input_reaches_site(cluster: BuildCluster, tmp_path: Path) -> None:
+    git = create_repository(cluster, tmp_path, "front")
+    git.commit({"Procfile": f'build: echo "$VITE_API_URL" > bundle.js\n{PROCFILE}', "index.html": ""})
+    git.run(f"swarmctl env set front VITE_API_URL=https://old.example.org && {PUSH}")
+    assert "swarmbus-commit-" not in git.run("swarmctl env set VITE_API_URL=https://new.example.org")
+    assert read_file(cluster, "front", "bundle.js").strip() == "https://new.example.org"
+    assert "Everything up-to-date" in git.run(PUSH)
+    assert "env unset --stage front" in git.run("cd .. && swarmctl env unset front VITE_API_URL", 1)
+    git.run(f"swarmctl env unset --stage front VITE_API_URL && {PUSH}")
+    assert not read_file(cluster, "front", "bundle.js").strip()
+
+
 def test_push_keeps_data_of_directory_deployment(cluster: BuildCluster, tmp_path: Path) -> None:
     git = create_repository(cluster, tmp_path, "wiki")
     git.commit({"Procfile": PROCFILE, "index.html": "v1"})

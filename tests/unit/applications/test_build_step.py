@@ -184,13 +184,6 @@ def test_interrupted_deployment_stops_build_command(app: Path) -> None:
         build(app, "sleep 1000", canceled=canceled)
 
 
-def test_secret_placeholder_in_build_output_causes_warning(app: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    build(app, "echo $KEY > bundle.js", env={"KEY": PLACEHOLDER})
-    assert "wrote the placeholder for a secret to bundle.js" in capsys.readouterr().out
-    build(app, "echo $KEY > bundle.js.map", env={"KEY": PLACEHOLDER})
-    assert "placeholder" not in capsys.readouterr().out
-
-
 def test_build_output_that_links_outside_is_rejected(app: Path) -> None:
     with pytest.raises(InvalidArgument, match="link: is a symlink that points outside"):
         build(app, 'ln -s "$PWD/source" link')

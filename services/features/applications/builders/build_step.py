@@ -142,14 +142,12 @@ def select_credentials(env: Mapping[str, str], known: Sequence[str] = ()) -> dic
     return {name: env[name] for name in names if len(env[name]) >= _SECRET_BYTES_MIN}
 
 
-def find_file_with_text(directory: Path, names: Iterable[str], text: str) -> str:
-    """Return the first of these files that contains a text, or an empty string. Packages and large files are skipped."""
+def read_searched_files(directory: Path, names: Iterable[str]) -> Iterator[tuple[str, bytes]]:
+    """Yield the name and the content of each of these files. Packages and large files are skipped."""
     for name in (name for name in names if "node_modules/" not in name):
         path = directory / name
-        is_searched = not path.is_symlink() and 0 < path.stat().st_size <= _SEARCHED_BYTES_MAX
-        if is_searched and os.fsencode(text) in path.read_bytes():
-            return name
-    return ""
+        if not path.is_symlink() and 0 < path.stat().st_size <= _SEARCHED_BYTES_MAX:
+            yield name, path.read_bytes()
 
 
 def _find_home_files() -> dict[str, Path]:
@@ -207,7 +205,8 @@ def _check_for_host_credentials(toolchains: Sequence[Toolchain], directory: Path
     for name, value in (
         item for each in toolchains for item in select_credentials(each.host_env, each.secrets).items()
     ):
-        if found := find_file_with_text(directory, list_built_files(directory), value):
+        files = read_searched_files(directory, list_built_files(directory))
+        if found := next((path for path, content in files if os.fsencode(value) in content), ""):
             raise FailedPrecondition(
                 f"the build wrote the value of your variable {name} to {found}",
                 hint=f"don't copy the whole environment to the output, or unset {name} if no package needs it",

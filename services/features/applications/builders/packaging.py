@@ -11,12 +11,7 @@ from typing import Final
 
 from swarmbus.features.applications.builders.app_image import ChunkCache, PackedApplication, pack_files
 from swarmbus.features.applications.builders.binaries import check_binaries, check_native_modules, select_binaries
-from swarmbus.features.applications.builders.build_step import (
-    find_file_with_text,
-    list_build_commands,
-    list_built_files,
-    run_build,
-)
+from swarmbus.features.applications.builders.build_step import list_build_commands, list_built_files, run_build
 from swarmbus.features.applications.builders.conda import prepare_conda
 from swarmbus.features.applications.builders.go import prepare_go
 from swarmbus.features.applications.builders.node.language import prepare_node
@@ -79,16 +74,7 @@ def build_app_files(request: BuildRequest, toolchains: Sequence[Toolchain]) -> t
     if not list_build_commands(request, toolchains):
         return request.directory, request.files
     directory = run_build(request, toolchains)
-    files = list_built_files(directory)
-    if any(PLACEHOLDER in value for value in request.env.values()):
-        generated = sorted(name for name in set(files) - set(request.files) if not name.endswith(".map"))
-        if found := find_file_with_text(directory, generated, PLACEHOLDER):
-            request.report(f"warning: the build wrote the placeholder for a secret to {found}")
-            request.report(
-                "  hint: builds can't read secrets or reach databases; read the variable when the application runs, "
-                "or set it in build.args if its value can be uploaded"
-            )
-    return directory, files
+    return directory, list_built_files(directory)
 
 
 def check_app_binaries(

@@ -130,6 +130,8 @@ class Toolchain(Struct, frozen=True, kw_only=True):
     """Commands that run next, unless the application has its own build command, which replaces them."""
     finish_commands: tuple[BuildCommand, ...] = ()
     """Commands that run last."""
+    compiles_front_end: bool = False
+    """Whether the commands can run a tool that compiles in variables such as ``VITE_*``."""
     discarded: tuple[str, ...] = ()
     """Relative paths to remove after the build."""
     cache_key: str = ""

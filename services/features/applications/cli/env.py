@@ -17,6 +17,7 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
+    add_boolean_flag,
     add_json_flag,
     argument,
     repeatable_flag,
@@ -32,6 +33,7 @@ from swarmbus.features.applications.workflows.app_lookup import (
     find_directory_app,
     list_processes_by_app,
 )
+from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild, describe_rebuild
 from swarmbus.features.releases.cli.deploy_command import create_deployment
 from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
@@ -46,7 +48,7 @@ from swarmbus.operations.stacks import check_stack_name, list_stack_services
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.local_files import LOCAL_FILES
-from swarmbus.spec.stack.variables import read_literal_env_file
+from swarmbus.spec.stack.variables import format_env_entry, read_literal_env_file
 from swarmbus.spec.suggestions import find_closest_name
 
 
@@ -90,6 +92,14 @@ def _add_leading_app(parser: CommandParser) -> None:
     parser.add_argument("first", nargs="?", metavar="APP", help="name of the application, instead of --app")
 
 
+def _add_change_flags(parser: CommandParser) -> None:
+    add_boolean_flag(parser, "--stage", help="only store the change, for the next deployment")
+    add_deploy_wait_flags(parser, is_app=True)
+    parser.declare_ignored(
+        "--detach", "--quiet", "--timeout", "--stable", "--failure-action", "--check-path", with_flag="--stage"
+    )
+
+
 def _list_positionals(first: str | None, others: Sequence[str]) -> list[str]:
     return [*others] if first is None else [first, *others]
 
@@ -100,7 +110,7 @@ def _list_positionals(first: str | None, others: Sequence[str]) -> list[str]:
     _add_leading_app,
     argument("variables", nargs="*", metavar="NAME=VALUE", help="variable to set; without =VALUE, use the local value"),
     repeatable_flag("--env-file", metavar="FILE", help="set the variables in this .env file"),
-    partial(add_deploy_wait_flags, is_app=True),
+    _add_change_flags,
     usage="[APP] [NAME=VALUE…]",
 )
 async def _set_variables(context: Context, flags: argparse.Namespace) -> CommandExitCode:
@@ -138,7 +148,7 @@ async def _set_variables(context: Context, flags: argparse.Namespace) -> Command
     "remove variables from all processes of an application, and update them",
     _add_leading_app,
     argument("names", nargs="+", metavar="NAME", help="variable to remove"),
-    partial(add_deploy_wait_flags, is_app=True),
+    _add_change_flags,
     usage="[APP] NAME…",
     aliases=("rm",),
 )
@@ -153,9 +163,22 @@ async def _unset_variables(context: Context, flags: argparse.Namespace) -> Comma
 
 async def _apply_changes(context: Context, flags: argparse.Namespace, app: str, changes: Changes) -> CommandExitCode:
     await _warn_about_typo(context, app)
-    deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
-    if not await environment.change_variables(deployment, app, changes):
+    if flags.stage:
+        from swarmbus.features.applications.git.rebuild import stage_changes  # noqa: PLC0415 - slow to import, because it loads the builders
+
+        await stage_changes(context, app, changes)
+        context.output.print_to_stderr(
+            f"the variables are stored; to apply them, {await describe_rebuild(context, app)}"
+        )
         return CommandExitCode.OK
+    deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
+    try:
+        if not await environment.change_variables(deployment, app, changes):
+            return CommandExitCode.OK
+    except NeedsRebuild as needed:
+        from swarmbus.features.applications.git.rebuild import rebuild_app  # noqa: PLC0415 - slow to import, because it loads the builders
+
+        await rebuild_app(deployment, app, needed, changes)
     return await deployment.report(app, context.output.print_to_stderr)
 
 
@@ -180,7 +203,7 @@ async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_line(to_json(values))
     else:
         for name, value in sorted(values.items()):
-            context.output.print_line(replace_control_chars(f"{name}={value}"))
+            context.output.print_line(format_env_entry(name, value))
         for line in attached:  # As comments, these lines keep the output valid for --env-file.
             context.output.print_line(replace_control_chars(f"# {line}"))
     if REDACTED_VALUE not in values.values() and (

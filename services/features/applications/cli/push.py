@@ -1,7 +1,8 @@
 """Deploys the commit of a ``git push``, as ``swarmctl deploy`` does for a directory.
 
-Invariants: Git skips a push of the advertised commit, so a commit is advertised only if exactly that code runs. Unless
-it is forced, a push contains the last deployed commit. That is checked again whenever another release gets ahead of it.
+Invariants: Git skips a push of the advertised commit, so a commit is advertised only if exactly that code runs, with
+the stored variables. Unless it is forced, a push contains the last deployed commit. That is checked again whenever
+another release gets ahead of it.
 """
 
 from __future__ import annotations
@@ -27,12 +28,16 @@ from swarmbus.features.applications.core.setup.model import DeployCommands
 from swarmbus.features.applications.git.checkout import hide_checkout
 from swarmbus.features.applications.git.commit_deploy import CommitSource, Pusher, open_commit
 from swarmbus.features.applications.git.repository import GitError, run_git
+from swarmbus.features.applications.workflows.build_inputs import fetch_build_records, list_stale_inputs
+from swarmbus.features.applications.workflows.environment import find_outdated_processes
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import detect_app_origin
 from swarmbus.features.applications.workflows.source.setup_state import fetch_last_offer
 from swarmbus.features.releases.records import Release, ReleaseState, find_current_release
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.operations.stacks import list_stack_services
+from swarmbus.kit.model.security.users import UserRole
+from swarmbus.operations.stacks import list_app_processes, list_stack_services
+from swarmbus.operations.variables_record import AppVariables, fetch_variables
 
 BRANCHES: Final = ("refs/heads/main", "refs/heads/master")
 PUSH_OPTIONS: Final = (
@@ -89,7 +94,20 @@ class Push:
             context.output.print_to_stderr(f"note: {self.app} runs commit {base.commit[:12]}, which this clone lacks")
         # Git sends its options only with a push, so `-o setup` needs a branch that isn't up to date.
         is_tip = base.commit in self._query("rev-parse", "HEAD", "--branches").split()
-        return "" if is_tip and await fetch_last_offer(context, self.app) else base.commit
+        if is_tip and await fetch_last_offer(context, self.app):
+            return ""
+        return "" if await self._has_pending_variables(context) else base.commit
+
+    async def _has_pending_variables(self, context: Context) -> bool:
+        """Return whether the processes or their images have other variables than the stored ones."""
+        if await context.get_role() is UserRole.VIEWER:
+            return False
+        processes = await list_app_processes(context, self.app)
+        values, specs = (await fetch_variables(context.client, self.app)).environment, [x.spec for x in processes]
+        return bool(
+            find_outdated_processes(processes, AppVariables(values=values))
+            or list_stale_inputs(await fetch_build_records(context, self.app, specs), specs, values)
+        )
 
     async def deploy(
         self, context: Context, source: str, target: str, options: Mapping[str, list[str]]

@@ -8,6 +8,7 @@ from pathlib import Path
 from swarmbus.features.applications.builders import packaging
 from swarmbus.features.applications.builders.app_image import PackedApplication
 from swarmbus.features.applications.builders.architectures import describe_executables
+from swarmbus.features.applications.builders.output_scan import scan_output
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
 from swarmbus.operations.packages.build_cache import get_or_build_directory
@@ -26,6 +27,7 @@ def build_app_image(
 
     toolchains = packaging.prepare_toolchains(request)
     built, files = packaging.build_app_files(request, [*toolchains, *extra])
+    written = scan_output(request, built, files) if built != request.directory else []
     packaging.check_app_binaries(request, built, files, toolchains)
     image = packaging.pack_app_files(built, files, toolchains, cache_chunks if may_defer else None)
     return image, BuildResult(
@@ -37,4 +39,6 @@ def build_app_image(
         runtimes=", ".join(each.version for each in toolchains if each.version),
         pins={**each.pins for each in toolchains},
         executables=describe_executables(built, set(executables).intersection(files)),
+        written_variables=tuple(written),
+        has_front_end=bool(request.command) or any(each.compiles_front_end for each in toolchains),
     )

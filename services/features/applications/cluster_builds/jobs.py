@@ -81,6 +81,9 @@ class BuildResult(Struct, frozen=True, kw_only=True, tag=True):
     pins: dict[str, str] = {}
     executables: dict[str, tuple[str, str] | None] = {}
     """The system and architecture of each of the job's executables that the image has, or None for a script."""
+    written_variables: tuple[str, ...] | None = None
+    """The result of ``scan_output``, or None if the program is too old to report it."""
+    has_front_end: bool = False
 
 
 class ProbeOutput(Struct, frozen=True, tag=True):

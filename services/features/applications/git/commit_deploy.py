@@ -63,7 +63,7 @@ class Pusher(NamedTuple):
     """Whether the commit's history, or the user, confirms that it belongs to the deployed application."""
     drops_settings: bool
     drop_command: str
-    check_history: Callable[[], Awaitable[None]]
+    check_history: Callable[[], Awaitable[None]] | None = None
     """Raises an error unless the commit may replace the one that is deployed now."""
 
 
@@ -165,7 +165,7 @@ async def _check_stack(
     existing: Sequence[Service],
 ) -> None:
     _check_paths(file, is_trusted=pusher is not None)
-    if pusher is not None:
+    if pusher is not None and pusher.check_history is not None:
         await pusher.check_history()
     if not existing or (pusher and pusher.drops_settings):
         return

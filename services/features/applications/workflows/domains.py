@@ -12,6 +12,7 @@ from swarmbus.features.applications.core.derived_values import is_address_list, 
 from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.features.applications.core.setup.model import format_env_command
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
+from swarmbus.features.applications.workflows.build_inputs import describe_rebuild, list_changed_build_inputs
 from swarmbus.features.applications.workflows.checks.allowed_hosts import append_host
 from swarmbus.features.applications.workflows.derived_variables import fetch_derivations, find_site_service
 from swarmbus.features.applications.workflows.settings import change_settings
@@ -160,6 +161,9 @@ async def _change_domains(
         return is_changed
     if values:
         note(f"updated {', '.join(values)}")
+        if stale := await list_changed_build_inputs(context, app, values):
+            note(f"warning: the build of {app} still has the previous {', '.join(stale)}")
+            note(f"  hint: {await describe_rebuild(context, app)}")
     environment = parse_assignments(site.spec.task.container.env)
     own = {name: value for name, value in environment.items() if name not in derivations and is_address_variable(name)}
     for line in _list_variable_hints(app, own, domains if add else (), remove):

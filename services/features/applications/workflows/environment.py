@@ -12,6 +12,7 @@ from typing import Final
 
 from swarmbus.features.applications.core.declared_paths import parse_paths
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
+from swarmbus.features.applications.workflows.build_inputs import check_build_inputs
 from swarmbus.features.releases.records import ReleaseState, ReleaseStep, find_current_release
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.variable_changes import (
@@ -86,6 +87,7 @@ async def change_variables(
 async def _change_variables(deployment: Deployment, app: str, changes: Changes, expected: AppVariables | None) -> bool:
     context, note = deployment.context, deployment.context.output.print_to_stderr
     context.output.on_interrupt = "interrupted: no service was changed"
+    await check_build_inputs(context, app, changes)
     processes = await list_app_processes(context, app)
     if not processes:
         await _check_name_is_app(context, app)

@@ -7,12 +7,17 @@ from __future__ import annotations
 
 from functools import partial
 
+from msgspec.structs import replace
+
 from swarmbus.client.images import with_image
 from swarmbus.features.applications.core.promotion import Processes, list_missing_paths, promote_processes, with_build
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
+from swarmbus.features.applications.workflows.build_inputs import check_promoted_inputs
+from swarmbus.features.releases.build_records import BuildRecord, pack_build
 from swarmbus.features.releases.records import ReleasePlan, ReleaseState, find_current_release
 from swarmbus.features.releases.workflows.deploying.build_release import release_build
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.stack.build_history import save_builds
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, split_image
@@ -61,11 +66,20 @@ async def _promote_app(deployment: Deployment, source: str, target: str) -> None
                 f"cannot promote {source}: operators can change its build, and {spec.annotations.name} {privilege}",
                 hint=f"as an admin, run `swarmctl app share {target}`, or deploy {target} from its directory",
             )
+    records = await check_promoted_inputs(context, source, target, list(build.values()), specs)
     context.output.print_to_stderr(f"{target}: {release.source}")
     copies: dict[str, str] = {}
     await release_build(
         deployment, release, existing, [await _with_own_image(context, x, source, target, copies) for x in specs]
     )
+    if deployment.number:
+        await save_builds(context, target, [_for_promotion(x, source) for x in records if x.variables is not None])
+
+
+def _for_promotion(record: BuildRecord, source: str) -> BuildRecord:
+    """Return the record without its log, which can have the other application's values."""
+    log = pack_build(record.digest, f"built for {source}\n", {}).packed_log
+    return replace(record, packed_log=log, input_digest="")
 
 
 async def _fetch_build(

@@ -16,6 +16,7 @@ import msgspec
 
 from swarmbus.client.client import Client
 from swarmbus.features.applications.workflows import environment
+from swarmbus.features.applications.workflows.build_inputs import check_build_inputs
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied
@@ -119,6 +120,7 @@ async def preview_edits(client: Client, app: str, version: str, changes: Changes
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
     for process in processes:
         add_variables(process.spec, new, admin_only)
+    await check_build_inputs(context, app, changes)
     steps = await environment.predict_steps(context, app, processes, changes, new)
     replaced = (each for each in _list_attached(old, processes) if changes.get(each.name) is not None)
     notes += (f"warning: {each.name} replaces the value from {each.origin}" for each in replaced)

@@ -51,7 +51,9 @@ def save_build(state: StoreState, request: SaveBuildRequest, user: User | None) 
     stack, record = request.stack, request.record
     operator = None if user is None or user.role is UserRole.ADMIN else user
     check_stack_access(stack, operator)
-    if max(map(len, (record.packed_log, record.packed_pins, record.digest, record.input_digest))) > PACKED_BYTES_MAX:
+    variables = msgspec.msgpack.encode(record.variables)
+    parts = (record.packed_log, record.packed_pins, record.digest, record.input_digest, variables)
+    if max(map(len, parts)) > PACKED_BYTES_MAX:
         raise InvalidArgument.at(
             "record", f"must have at most {PACKED_BYTES_MAX} bytes of log, and as many of versions"
         )

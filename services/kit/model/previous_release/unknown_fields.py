@@ -1,4 +1,4 @@
-"""A 0.5.0 leader rejects newer fields. It needs neither a build's input digest nor a confirmation to drop protections."""
+"""A 0.5.0 leader rejects newer fields. It needs neither a build's inputs nor a confirmation to drop protections."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from swarmbus.kit.errors import InvalidArgument
 
 
 @contextmanager
-def ignore_unknown_field(path: str) -> Iterator[None]:
-    """Continue after the block if the leader rejects this field, so that the caller can send the request without it."""
+def ignore_unknown_field(*paths: str) -> Iterator[None]:
+    """Continue after the block if the leader rejects one of these fields, so that the caller can omit them."""
     try:
         yield
     except InvalidArgument as error:
-        if not error.has_unknown_field(path):
+        if not error.has_unknown_field(*paths):
             raise

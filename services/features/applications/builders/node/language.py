@@ -299,6 +299,7 @@ def _prepare_package(request: BuildRequest) -> Toolchain | None:
         install_commands=install,
         build_commands=build,
         finish_commands=finish,
+        compiles_front_end=bool(build) or "postinstall" in package.scripts,
         discarded=tuple(posixpath.join(path, name) for path in ("", *project.members) for name in unused),
         cache_key=compute_cache_key(node.version, read_npm_version(node), settings),
         pins=pin.encode({"node": format_version(node.version)}),

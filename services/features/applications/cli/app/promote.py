@@ -10,6 +10,7 @@ from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import UsageError, argument
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
+from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.releases.cli.deploy_command import create_deployment
 from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
@@ -33,7 +34,12 @@ async def _promote(context: Context, flags: argparse.Namespace) -> CommandExitCo
     target = flags.to or flags.target
     deployment = create_deployment(context, flags, DeployOptions(name=target), is_app=True)
     async with report_rejection(deployment, target):
-        await promote_app(deployment, await resolve_app(context, flags), target)
+        try:
+            await promote_app(deployment, await resolve_app(context, flags), target)
+        except NeedsRebuild as needed:
+            from swarmbus.features.applications.git.rebuild import rebuild_app  # noqa: PLC0415 - slow to import, because it loads the builders
+
+            await rebuild_app(deployment, target, needed, {})
     return await deployment.report(target, context.output.print_to_stderr)
 
 

@@ -13,9 +13,10 @@ from functools import partial
 from typing import IO, ClassVar, NamedTuple, Protocol, TextIO
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from swarmbus.client.images import with_image, with_resolved_image
-from swarmbus.features.releases.build_records import BuildRecord, pack_build
+from swarmbus.features.releases.build_records import BuildRecord, BuildVariables, pack_build
 from swarmbus.features.releases.core.build_log import BuildLog
 from swarmbus.features.releases.records import HintScope
 from swarmbus.features.releases.workflows.stack.build_history import BuildLogs, fetch_input_digests, fetch_pins
@@ -146,6 +147,7 @@ class PackagedApp(NamedTuple):
     """The versions that the build selected."""
     is_trusted: bool = False
     """Whether the build ran on this computer, or in a task whose cache no operator can change."""
+    variables: BuildVariables | None = None
 
 
 Programs = Mapping[ImageBuildOptions, PackagedApp]
@@ -289,7 +291,10 @@ def pack_builds(file: StackFile, programs: Programs, logs: BuildLogs) -> list[Bu
     """Return a record for each image that has a log. The file's services must have the uploaded images."""
     images = {file.builds.get(each.annotations.name): each.task.container.image for each in file.services}
     return [
-        pack_build(digest, log.text, app.pins, is_trusted=app.is_trusted, input_digest=log.input_digest)
+        replace(
+            pack_build(digest, log.text, app.pins, is_trusted=app.is_trusted, input_digest=log.input_digest),
+            variables=app.variables,
+        )
         if (app := programs.get(build))
         else pack_build(digest, log.text, {}, input_digest=log.input_digest)
         for build, log in logs.items()

@@ -1,0 +1,140 @@
+"""Stops a change of variables or a promotion that would leave an image with other values than its application has.
+
+Invariant: if an image has no record of its variables, all front-end variables count as compiled in.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmbus.client.client import call_method
+from swarmbus.features.applications.core.build_inputs import collect_values, list_changed_inputs, record_variables
+from swarmbus.features.applications.core.follow_messages import LIST_FOLLOWS, ListFollowsRequest
+from swarmbus.features.releases.build_records import BuildRecord, BuildVariables
+from swarmbus.features.releases.records import find_current_release
+from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.model.grouping import group_values
+from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry, split_image
+from swarmbus.kit.model.text import format_names
+from swarmbus.kit.model.workloads.app_variables import Changes, get_app_variables
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_app_processes
+from swarmbus.operations.variables_record import fetch_variables
+
+_BUILD_STEP: Final = re.compile(r"(?m)^\s*(building( (?!on )[^:\n]+)?: |reusing |\[part of the )")
+"""Matches the log of a build that ran commands, or may have."""
+
+
+class NeedsRebuild(FailedPrecondition):
+    """A command has changed nothing, because it needs a new build. A caller with the source can run that instead."""
+
+    def __init__(self, message: str, hint: str, *, app: str, names: Sequence[str]) -> None:
+        super().__init__(message, hint=hint)
+        self.app = app
+        """The application that runs the code to build."""
+        self.names = names
+
+
+def group_by_build(specs: Iterable[ServiceSpec]) -> dict[str, list[ServiceSpec]]:
+    """Return the processes that run each built directory, by image digest. A Dockerfile receives no variables."""
+    native = ((x.task.container.image, x) for x in specs if x.task.driver == "process" and not is_unscheduled_job(x))
+    return dict(group_values((split_image(image)[2], x) for image, x in native if is_in_builtin_registry(image)))
+
+
+async def fetch_build_records(context: Context, app: str, specs: Iterable[ServiceSpec]) -> dict[str, BuildRecord]:
+    """Return the newest record of each image that has one, by digest."""
+    digests = group_by_build(specs).keys() - {""}
+    found = await context.client.releases.list_builds(app, digests) if digests else ()
+    return {each.digest: _with_variables(each) for each in sorted(found, key=lambda each: each.after_release)}
+
+
+def _with_variables(record: BuildRecord) -> BuildRecord:
+    if record.variables is None and (log := record.unpack_log()) and not _BUILD_STEP.search(log):
+        return replace(record, variables=BuildVariables())
+    return record
+
+
+def list_stale_inputs(
+    records: Mapping[str, BuildRecord],
+    specs: Iterable[ServiceSpec],
+    variables: Mapping[str, str],
+    assumed: Mapping[str, str] | None = None,
+) -> list[str]:
+    """Return the variables with which the processes' images weren't built.
+
+    An image without a record counts as built with ``assumed`` or, by default, without any front-end variable.
+    """
+    names: set[str] = set()
+    for digest, owners in group_by_build(specs).items():
+        if (built := records.get(digest, BuildRecord()).variables) is None:
+            built = record_variables({} if assumed is None else collect_values(owners, assumed), (), has_front_end=True)
+        names.update(list_changed_inputs(built, collect_values(owners, variables)))
+    return sorted(names)
+
+
+async def list_changed_build_inputs(context: Context, app: str, changes: Changes) -> list[str]:
+    """Return the changed variables whose new values the application's images lack."""
+    specs = [each.spec for each in await list_app_processes(context, app)]
+    if not (builds := group_by_build(specs)):
+        return []
+    stored = (await fetch_variables(context.client, app)).environment
+    new = {name: value for name, value in {**stored, **changes}.items() if value is not None}
+    running = get_app_variables(next(iter(builds.values()))[0])
+    stale = list_stale_inputs(await fetch_build_records(context, app, specs), specs, new, running)
+    return [name for name in stale if name in changes]
+
+
+async def check_build_inputs(context: Context, app: str, changes: Changes) -> None:
+    """Raise NeedsRebuild if only a new build can apply one of the changes."""
+    if names := await list_changed_build_inputs(context, app, changes):
+        verb = "unset" if all(each is None for each in changes.values()) else "set"
+        raise NeedsRebuild(
+            f"nothing was changed, because {app} needs a new build for {format_names(names)}",
+            f"store the change with `swarmctl env {verb} --stage {app} ...`, and then {await describe_rebuild(context, app)}",
+            app=app,
+            names=names,
+        )
+
+
+async def check_promoted_inputs(
+    context: Context, source: str, target: str, build: Sequence[ServiceSpec], promoted: Sequence[ServiceSpec]
+) -> list[BuildRecord]:
+    """Return the records of the promoted images. Raises NeedsRebuild unless they suit the target's variables."""
+    if not group_by_build(promoted):
+        return []
+    records = await fetch_build_records(context, source, build)
+    own = (await fetch_variables(context.client, target)).environment
+    names = set(list_stale_inputs(records, promoted, own))
+    if unknown := [x for digest, each in group_by_build(build).items() if _is_unknown(records, digest) for x in each]:
+        names.update(list_stale_inputs({}, unknown, get_app_variables(unknown[0])))
+    if names:
+        raise NeedsRebuild(
+            f"cannot promote {source}: {target} needs its own build for {format_names(sorted(names))}",
+            f"check out the version of {source}, and run `swarmctl deploy --name {target}`",
+            app=source,
+            names=sorted(names),
+        )
+    return list(records.values())
+
+
+def _is_unknown(records: Mapping[str, BuildRecord], digest: str) -> bool:
+    return records.get(digest, BuildRecord()).variables is None
+
+
+async def describe_rebuild(context: Context, app: str) -> str:
+    """Return the step that builds an application again, in the way that it was last deployed."""
+    if (await call_method(context.client, LIST_FOLLOWS, ListFollowsRequest(stack=app))).follows:
+        return f"run `swarmctl git retry {app}`"
+    deploy = f"run `swarmctl deploy --name {app}` in its directory"
+    with suppress(NotFound):
+        current = find_current_release(await context.client.releases.list(app))
+        if current and (plan := (await context.client.releases.get(app, current.number)).plan) and plan.commit_path:
+            return f"repeat your `git push`, or {deploy}"
+    return deploy
