@@ -60,7 +60,6 @@ FROZEN = {
     "^user {} on {}$": ["dispatcher/shell/requests.py"],
     "^user {} ({}) on {}$": ["dispatcher/shell/requests.py"],
     "^port {}/{} is already published by service": ["kit/state/transaction_checks.py"],
-    "^serves {}{} on it$": ["kit/model/networking/port_sharing.py"],
     "^another program listens there$": ["gateway/shell/data_plane_workers.py"],
     "^supervisor: {}": ["cli/supervisor.py", "supervisor/shell/run.py"],
     "^supervisor: $": ["cli/node/detached.py", "operations/provision/remote_install.py"],

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import re
-
 from swarmbus.kit import errors
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.networking.ingress import get_routed_hostnames
+from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Object, Service, get_stack_name
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
@@ -13,7 +14,6 @@ from swarmbus.kit.state.transaction import ConflictReason, Op, TxConflict, build
 
 ENVELOPE_BYTES = 4096
 """The maximum size of a transaction, excluding its objects."""
-_HOST_CONFLICT = re.compile(r"by service '(?P<holder>[^']+)', which serves (?P<host>[^\s/]+)")
 
 
 class RequestResult(Value, frozen=True, kw_only=True):
@@ -51,7 +51,7 @@ def conflict_to_user_error(conflict: TxConflict, state: StoreState, written: Obj
         case ConflictReason.NAME | ConflictReason.EXISTS:
             return errors.AlreadyExists(conflict.message)
         case ConflictReason.PORT:
-            hint = _suggest_port_remedy(conflict, state, written)
+            hint = _suggest_port_remedy(state, written)
             return errors.InvalidArgument.at("endpoint.ports", conflict.message, hint=hint)
         case ConflictReason.MISSING:
             return errors.NotFound(conflict.message)
@@ -67,17 +67,22 @@ def conflict_to_user_error(conflict: TxConflict, state: StoreState, written: Obj
             return errors.Conflict(conflict.message)
 
 
-def _suggest_port_remedy(conflict: TxConflict, state: StoreState, written: Object | None) -> str:
-    if (found := _HOST_CONFLICT.search(conflict.message)) is None:
-        return "choose another published port, or 0 for a free one"
-    host, holder = found["host"], state.find_service_by_name(found["holder"])
-    # A new site gets the stored domains. An existing one, as in a rollback, would get a domain that isn't stored.
-    if isinstance(written, Service) and written.id not in state.services and _has_domain(written, host):
-        return f"to deploy without that domain, first run `swarmctl app domain rm -a {get_stack_name(written)} {host}`"
-    if holder is not None and _has_domain(holder, host):
-        return f"to take over that domain, first run `swarmctl app domain rm -a {get_stack_name(holder)} {host}`"
-    return "choose another host or path, or remove it from that service"
+def _suggest_port_remedy(state: StoreState, written: Object | None) -> str:
+    if isinstance(written, Service) and (rival := state.ports.find_conflict(written)):
+        holder = state.services.get(ServiceId(rival[1]))
+        if holder is not None and (hosts := _list_hosts(written) & _list_hosts(holder)):
+            # A new site gets the stored domains. An existing one, as in a rollback, would get one that isn't stored.
+            if written.id not in state.services and (command := _format_domain_removal(written, hosts)):
+                return f"to deploy without that domain, first run `{command}`"
+            if command := _format_domain_removal(holder, hosts):
+                return f"to take over that domain, first run `{command}`"
+    return "choose another published port, or 0 for a free one"
 
 
-def _has_domain(service: Service, host: str) -> bool:
-    return host in service.spec.annotations.labels.get(DOMAINS_LABEL, "").split()
+def _list_hosts(service: Service) -> set[str]:
+    return {*get_routed_hostnames(port.ingress) for port in list_served_ports(service.spec)}
+
+
+def _format_domain_removal(service: Service, hosts: set[str]) -> str:
+    added = sorted(hosts.intersection(service.spec.annotations.labels.get(DOMAINS_LABEL, "").split()))
+    return f"swarmctl app domain rm -a {get_stack_name(service)} {' '.join(added)}" if added else ""
