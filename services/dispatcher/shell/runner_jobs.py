@@ -147,7 +147,7 @@ class RunnerJobs:
 
     async def _stream_orders(self, context: Context, request: Empty) -> AsyncIterator[messages.RunnerOrder]:
         sent: set[str] = set()
-        async with self._stream_lock:  # A new runner gets no job until those of its predecessor have ended.
+        async with self._stream_lock:  # A new runner gets no job until those of its predecessor have finished.
             try:
                 while True:
                     offset_s = self._clock.wall() - self._clock.monotonic()
@@ -194,7 +194,7 @@ class RunnerJobs:
                 call.cancel()
             if not call.cancelled():
                 return call.result()
-        raise Unavailable("the job has ended")
+        raise Unavailable("the job has finished")
 
 
 async def _call_handler(job: _Job, method: str, request: messages.JobRequest) -> Value:

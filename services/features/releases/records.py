@@ -304,7 +304,7 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
     """The services whose new tasks get no traffic until they pass the release's check."""
 
     @property
-    def has_begun(self) -> bool:
+    def has_rotated(self) -> bool:
         """Whether the release is past its rotations."""
         return self.already_failing is not None or self.applied > 0
 

@@ -1,7 +1,7 @@
 """The messages between the leader's dispatcher and the runner process on the same node.
 
 A *job* is one attempt to run work, such as a release. It ends with the leader's term at the latest, and the dispatcher
-rejects the calls of a job that has ended.
+rejects the calls of a job that is over.
 """
 
 from __future__ import annotations

@@ -391,7 +391,7 @@ def with_status(record: ReleaseRecord, status: ReleaseStatus, now: float) -> Rel
     status = replace(status, errors=tuple(errors), warnings=_shorten(status.warnings[:_ERRORS_MAX]))
     if is_ended:
         record = replace(record, packed_plan=pack_plan(without_credentials(plan)), removed_logins=())
-    elif plan.rotations and status.has_begun:
+    elif plan.rotations and status.has_rotated:
         record = replace(record, packed_plan=pack_plan(replace(plan, rotations=())))
     return replace(record, release=release, status=status)
 

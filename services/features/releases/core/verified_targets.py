@@ -42,7 +42,7 @@ def with_verified_targets(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], o
 def _find_verified_spec(
     current: ServiceSpec, history: Sequence[tuple[ReleaseRecord, ReleasePlan]], *, is_admin: bool
 ) -> ServiceSpec | None:
-    """Go back through the unsuccessful releases that led to a spec, until one that succeeded has the result."""
+    """Undo the unsuccessful releases that led to a spec, until one that succeeded has the result."""
     spec = current
     last_applied = None
     for record, plan in history:

@@ -15,4 +15,4 @@ class ReleaseAttempt(Value, frozen=True, kw_only=True):
 
 class ReleaseAttemptResult(Value, frozen=True, kw_only=True):
     error: ReleaseError | None = None
-    """The error that ends the release. Without one, a release that is still active runs again."""
+    """The error that stops the release. Without one, a release that is still active runs again."""

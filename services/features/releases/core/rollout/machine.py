@@ -80,7 +80,7 @@ class ReleaseMachine:
         first: dict[ReleaseState, Phase] = {
             ReleaseState.AWAITING_PROMOTION: phases.AwaitingPromotion(),
             ReleaseState.DEPLOYING: (
-                phases.Rotating() if plan.rotations and not status.has_begun else phases.Measuring(EarlierRuns(plan))
+                phases.Rotating() if plan.rotations and not status.has_rotated else phases.Measuring(EarlierRuns(plan))
             ),
             ReleaseState.ROLLING_BACK: phases.Undoing(),
         }

@@ -200,7 +200,7 @@ class Deployment:
     async def take_turn[ResultT](
         self, stack: str, change: Callable[[], Awaitable[ResultT]], *, is_deployment: bool = False
     ) -> ResultT:
-        """Call ``change`` once the stack's earlier releases have ended, and again if another one gets ahead of it."""
+        """Call ``change`` once the stack's earlier releases have finished, and again if another gets ahead of it."""
         if self._follows is not None:
             return await change()
         number = self.number

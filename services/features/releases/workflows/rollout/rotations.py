@@ -41,7 +41,7 @@ async def apply_rotations(context: Context, plan: ReleasePlan) -> None:
 
 
 async def _skip_unwanted_canary(client: Client, name: str, rotation: PlannedRotation) -> None:
-    """Promote the canary of a rotation, because a release can't remove the steps of one that is in progress.
+    """Promote the canary of a rotation, because a release can't remove the steps of a running canary.
 
     A canary that has other changes isn't promoted.
     """
