@@ -40,7 +40,7 @@ from swarmbus.features.releases.records import (
     is_active_release,
 )
 from swarmbus.kit.bus.api import Context
-from swarmbus.kit.errors import PermissionDenied, SwarmError
+from swarmbus.kit.errors import UNKNOWN_FIELD, InvalidArgument, PermissionDenied, SwarmError
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.runner import JobRequest
 from swarmbus.kit.model.ids import ResourceId
@@ -113,6 +113,9 @@ class ReleaseController(StoredWorkController[ReleaseEvent]):
         requests, state = self._requests, self._state
         await requests.readable(stale=False, remaining_s=context.remaining_s)
         self._check_can_run()
+        raft = requests.leader.raft
+        if request.plan.rotations and raft is not None and any(member.is_outdated for member in raft.members):
+            raise InvalidArgument.at(messages.ROTATIONS_FIELD, UNKNOWN_FIELD)  # As the next leader, it would skip them.
         start = partial(rules.start_release, state, request, requests.runtime.ids.new("release"))
         by = describe_caller(context.caller)
 

@@ -15,6 +15,7 @@ from swarmbus.kit.model.value import Value
 PLAN_BYTES_MAX: Final = 3 << 20
 PACKED_PLAN_BYTES_MAX: Final = 768 << 10
 """The size limit of a plan after compression."""
+ROTATIONS_FIELD: Final = "StartReleaseRequest.plan.rotations"
 
 
 class StartReleaseRequest(Order, frozen=True, kw_only=True):

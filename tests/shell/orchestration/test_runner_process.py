@@ -116,7 +116,7 @@ def test_undo_waits_for_canceled_attempt_which_cannot_save(check: Any) -> None:
                 await asyncio.Event().wait()
             finally:
                 await asyncio.sleep(5)  # sleep: simulates a slow cleanup
-                with pytest.raises(errors.Unavailable, match="the job has ended"):
+                with pytest.raises(errors.Unavailable, match="the job has finished"):
                     await STORED_JOURNAL.get().save("late", 8)
                 work.calls.append(("cleaned", None))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import shutil
 from collections import defaultdict
 from contextlib import nullcontext
 from pathlib import Path
@@ -303,5 +304,29 @@ def test_overlapping_pushes_end_with_newer_commit(run, repository, monkeypatch, 
             await push(newer if is_newer else older)
         assert blog.images() == {"web": "web:3"}
         assert (await blog.client.releases.list("blog"))[-1].commit == newer
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_newer", [True, False])
+def test_overtaken_directory_is_deployed_only_if_it_has_newer_commit(run, repository, monkeypatch, is_newer):
+    build = Deployment._build
+
+    async def test(blog: Blog) -> None:
+        async def get_overtaken(*arguments):
+            built = await build(*arguments)
+            monkeypatch.setattr(Deployment, "_build", build)
+            await deploy_directory(blog.client, other, name="blog")
+            return built
+
+        await deploy(blog, repository, stack())
+        repository.commit(stack(image="web:2"))
+        older = Path(shutil.copytree(repository.directory, repository.directory.with_name("older")))
+        repository.commit(stack(image="web:3"))
+        own, other = (repository.directory, older) if is_newer else (older, repository.directory)
+        monkeypatch.setattr(Deployment, "_build", get_overtaken)
+        with nullcontext() if is_newer else pytest.raises(Conflict, match="deployed other code"):
+            await deploy_directory(blog.client, own, name="blog")
+        assert blog.images() == {"web": "web:3"}
 
     run(test)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from contextlib import nullcontext
 
 import pytest
 from msgspec.structs import replace
@@ -13,20 +14,23 @@ from swarmbus.client.secrets_configs import Secrets
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
 from swarmbus.features.releases.client import Releases
+from swarmbus.features.releases.core import control
 from swarmbus.features.releases.records import ReleaseState, decode_releases
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import UNKNOWN_FIELD, Conflict, DeadlineExceeded, InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.messages import session
-from swarmbus.kit.messages.issues import Issue
+from swarmbus.kit.messages.issues import Issue, IssuesReply
+from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import fetch_variables
-from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
+from tests.shell.releases.test_releases import LONG_S, QUICK, Blog, acting_as, render, run
 from tests.support.waiting import eventually
 
 __all__ = ["run"]
@@ -132,15 +136,18 @@ def test_deployment_replaces_first_release_which_no_rollback_can_cancel(run):
     run(test)
 
 
-def test_change_does_not_wait_for_leader_in_safe_mode(run, monkeypatch):
-    async def list_issues():
-        return [Issue(id=SAFE_MODE_ID, kind="cluster", name="", severity=BAD, text="")]
+def test_operator_does_not_wait_for_leader_in_safe_mode(run, monkeypatch):
+    issue = Issue(id=SAFE_MODE_ID, kind="manager", name="m1", severity=BAD, text="service shop_secret crashes it")
 
     async def test(blog: Blog):
         await blog.deploy(render(web="v1"))
         deploying = await blog.start_watched_release(render(web="v2"))
-        monkeypatch.setattr(type(blog.client.issues), "list", lambda _: list_issues())
-        await blog.deploy(render(web="v3"))
+        monkeypatch.setattr(
+            "swarmbus.dispatcher.shell.control.list_issues", lambda _: iter([IssuesReply(issues=(issue,))])
+        )
+        with acting_as("ana"):
+            assert "shop_secret" not in str(await blog.client.issues.list())
+            await blog.deploy(render(web="v3"))
         await asyncio.gather(deploying, return_exceptions=True)
 
     run(test)
@@ -240,13 +247,91 @@ def test_rollback_skips_versions_that_failed_releases_left(run, failures):
     run(test)
 
 
-def test_rollback_of_admin_takes_no_spec_from_plan_of_operator(run):
+@pytest.mark.parametrize(("user", "outcome"), [("", FAILED), ("ben", FAILED), ("ana", ROLLED_BACK)])
+def test_rollback_takes_no_spec_from_plan_of_another_operator(run, user, outcome):
     async def test(blog: Blog):
         await blog.deploy(render(web="v1"))
         with acting_as("ana"):
             await fail(blog, render(web="v2"), failure_action="pause")
-        await fail(blog, render(web="v3"), failure_action="rollback")
-        assert (await blog.outcomes())[-1] is FAILED
+        with acting_as(user) if user else nullcontext():
+            await fail(blog, render(web="v3"), failure_action="rollback")
+        assert (await blog.outcomes())[-1] is outcome
+
+    run(test)
+
+
+def test_rollback_keeps_routes_that_changed_between_failed_releases(run):
+    def render_site(image, port):
+        return render(web={"image": image, "ports": [f"{port}:80"]})
+
+    async def test(blog: Blog):
+        await blog.deploy(render_site("v1", 9300), check_path="none")
+        await fail(blog, render_site("v2", 9300), failure_action="pause", check_path="none")
+        endpoint = replace(
+            blog.spec("web").endpoint, ports=(replace(blog.spec("web").endpoint.ports[0], published_port=9301),)
+        )
+        await blog.client.services.update("blog_web", lambda spec: replace(spec, endpoint=endpoint))
+        await fail(blog, render_site("v3", 9301), failure_action="pause", check_path="none")
+        await fail(blog, render_site("v4", 9301), failure_action="rollback", check_path="none")
+        assert (blog.images(), blog.spec("web").endpoint) == ({"web": "v1"}, endpoint)
+
+    run(test)
+
+
+def test_rollback_keeps_variables_that_failed_release_left_stored(run):
+    async def test(blog: Blog):
+        await blog.deploy(render_app("v1"))
+        deployment = create_deployment(blog, rolls_back=False)
+        deployment.options = replace(deployment.options, watch_s=LONG_S)
+        setting = asyncio.create_task(change_variables(deployment, "blog", {"PASSWORD": "new"}))
+        await eventually(lambda: deployment.status.watched_at)
+        await blog.crash("web")
+        await setting
+        await fail(blog, render_app("v2"), failure_action="rollback")
+        assert (blog.images(), blog.spec("web").task.container.env) == ({"web": "v1"}, ("PASSWORD=new",))
+
+    run(test)
+
+
+def test_rollback_skips_leftover_version_that_responds_with_same_error(run, monkeypatch):
+    async def test(blog: Blog):
+        async def respond(*_):
+            return HttpResult("/", 200 if blog.images() == {"web": "v1"} else 500)
+
+        async def deploy(image, action):
+            await blog.deploy(render(web={"image": image, "ports": ["9300:80"]}), failure_action=action, check_path="/")
+
+        monkeypatch.setattr(http_check, "check_port", respond)
+        await deploy("v1", "pause")
+        for image, action in ("v2", "pause"), ("v3", "rollback"):
+            with pytest.raises(DeployFailed):
+                await deploy(image, action)
+        assert blog.images() == {"web": "v1"}
+
+    run(test)
+
+
+@pytest.mark.parametrize("action", ["rollback", "removal"])
+def test_deployment_does_not_undo_what_user_did_during_its_build(run, monkeypatch, action):
+    build = Deployment._build
+
+    async def test(blog: Blog):
+        async def interfere(*arguments):
+            built = await build(*arguments)
+            if action == "rollback":
+                await blog.roll_back()
+            else:
+                await blog.client.services.remove("blog_web")
+                await eventually(lambda: not decode_releases(blog.state.resources.values()))
+            return built
+
+        monkeypatch.setattr(control, "EMPTY_STACK_S", 0.0)
+        for image in "v1", "v2":
+            await blog.deploy(render(web=image))
+        monkeypatch.setattr(Deployment, "_build", interfere)
+        with pytest.raises(Conflict, match="in the meantime"):
+            await blog.deploy(render(web="v3"))
+        assert blog.images() == ({"web": "v1"} if action == "rollback" else {})
 
     run(test)
 

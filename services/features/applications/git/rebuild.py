@@ -21,7 +21,7 @@ from swarmbus.features.applications.git.repository import GitError, run_git
 from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild, fetch_build_records
 from swarmbus.features.applications.workflows.environment import check_variables
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
-from swarmbus.features.applications.workflows.source.app_source import detect_app_origin, is_same_app
+from swarmbus.features.applications.workflows.source.app_source import detect_app_origin, is_in_history, is_same_app
 from swarmbus.features.applications.workflows.source.directory_deploy import Checkout, deploy_app, load_app
 from swarmbus.features.releases.records import ReleaseState, find_current_release
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
@@ -142,6 +142,6 @@ async def _is_deployed_directory(context: Context, origin_label: str, options: D
 def _find_repository(commit: str) -> Path | None:
     """Return the root of the current repository, if the history of its HEAD has this commit."""
     with suppress(GitError):
-        if commit.isalnum() and run_git(Path(), "merge-base", commit, "HEAD") == commit:
+        if is_in_history(Path(), commit):
             return Path(run_git(Path(), "rev-parse", "--show-toplevel"))
     return None

@@ -19,7 +19,8 @@ from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.build_inputs import check_build_inputs
 from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied
+from swarmbus.features.releases.workflows.deploying.turns import find_blocking_release
+from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
@@ -139,4 +140,7 @@ async def save_edits(deployment: Deployment, app: str, version: str, changes: Ch
     old, preview = await preview_edits(deployment.context.client, app, version, changes)
     if compute_version(preview) != seen:
         raise environment.make_outdated_error(app)
+    history = await deployment.context.client.releases.list(app)
+    if blocking := find_blocking_release(history, is_deployment=False):  # A page can't show that it waits.
+        raise Conflict(f"release {blocking.number} of {app} is in progress, so nothing was saved: try again after it")
     await environment.change_variables(deployment, app, changes, expected=old)

@@ -31,7 +31,7 @@ def with_verified_targets(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], o
             continue
         if is_unscheduled_job(step.spec) or current.update.canary:  # The cluster keeps a canary's stable version.
             continue
-        target = _find_verified_spec(current, history, is_admin=operator is None)
+        target = _find_verified_spec(current, history, operator)
         if target is None or is_same_deployment(target, current):
             continue
         if step.name in plan.built or not may_have_converted_data(target, current):
@@ -40,11 +40,9 @@ def with_verified_targets(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], o
 
 
 def _find_verified_spec(
-    current: ServiceSpec, history: Sequence[tuple[ReleaseRecord, ReleasePlan]], *, is_admin: bool
+    spec: ServiceSpec, history: Sequence[tuple[ReleaseRecord, ReleasePlan]], operator: User | None
 ) -> ServiceSpec | None:
-    """Undo the unsuccessful releases that led to a spec, until one that succeeded has the result."""
-    spec = current
-    last_applied = None
+    """Undo the unsuccessful deployments that led to a spec, until a successful release has the result."""
     for record, plan in history:
         step = next((step for step in plan.steps[: record.status.applied] if step.name == spec.annotations.name), None)
         if step is None or step.spec is None or is_unverified_change(plan, step):
@@ -52,15 +50,16 @@ def _find_verified_spec(
         if not is_same_deployment(step.spec, spec):
             continue
         if record.release.state is ReleaseState.SUCCEEDED:
-            return last_applied and _keep_settings(spec, last_applied, current)
+            return spec
         if step.verb is PlanAction.LEAVE:
             continue
+        if plan.previous_variables is not None:  # Its variables stay stored, so no earlier spec matches them.
+            return spec
         previous = get_previous_spec(plan, step)
-        # Nothing proves that an operator's plan has the real previous spec, which an admin's rollback would apply.
-        if previous is None or (is_admin and record.author is not None):
+        # Nothing proves that an operator's plan has the real previous spec, which another user's rollback would apply.
+        if previous is None or record.author not in (None, operator):
             return None
-        last_applied = last_applied or step.spec
-        spec = previous
+        spec = _keep_settings(previous, step.spec, spec)
     return None
 
 

@@ -43,6 +43,7 @@ from swarmbus.kit.model.security.stack_ownership import Owned, StackObjects, Sta
 from swarmbus.kit.model.specs import Annotations, NodeSpec
 from swarmbus.kit.model.stacks import get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.status.issues import SAFE_MODE_ID
 from swarmbus.kit.model.syntax.wildcards import NameSet
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES, HOST_FIREWALL
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
@@ -148,6 +149,9 @@ class StackScope(StackOwnership):
                 return obj if is_owned else None
             case Move():
                 return obj if obj.service_name in self.own_service_names else None
+            case Issue() if obj.id == SAFE_MODE_ID:  # It stops every stack. Its details can name any object.
+                text = "the leader is in safe mode, and runs no releases until an admin has repaired it"
+                return Issue(kind=obj.kind, id=obj.id, name=obj.name, severity=obj.severity, since=obj.since, text=text)
             case Issue():
                 cause = obj.caused_by.partition(":/")[0]  # The key of a disk's issue ends with a path on its node.
                 return replace(obj, caused_by=cause) if matches_any_stack(obj.stack, self.user.stacks) else None

@@ -129,6 +129,11 @@ def read_commit(directory: Path) -> tuple[str, str, bool]:
     return commit, subject, bool(commit) and _is_dirty(directory)
 
 
+def is_in_history(directory: Path, commit: str) -> bool:
+    """Return whether the HEAD of a directory's repository contains a commit."""
+    return commit.isalnum() and _run_git(directory, "merge-base", commit, "HEAD") == commit
+
+
 def _is_dirty(directory: Path) -> bool:
     """Return whether there are uncommitted changes. Git runs the repository's filters to compare the files."""
     return bool(_run_git(directory, "status", "--porcelain", "--no-renames", "--", "."))

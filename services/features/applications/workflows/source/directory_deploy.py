@@ -21,6 +21,7 @@ from swarmbus.features.applications.workflows.source.app_source import (
     detect_app_origin,
     format_origin,
     is_different_app,
+    is_in_history,
     is_same_app,
     read_commit,
     update_origin_label,
@@ -33,7 +34,7 @@ from swarmbus.features.applications.workflows.source.app_stack_file import (
 from swarmbus.features.applications.workflows.source.persistent_paths import apply_persistent_paths
 from swarmbus.features.applications.workflows.source.stack_files import default_stack_name, read_declared_name
 from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
-from swarmbus.features.releases.records import HintScope
+from swarmbus.features.releases.records import HintScope, Release, ReleaseState
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
 from swarmbus.features.releases.workflows.deploying.repeated_notices import select_new_notices
 from swarmbus.features.releases.workflows.planning.build import Programs
@@ -42,6 +43,7 @@ from swarmbus.features.releases.workflows.rollback.rollback import roll_back_sta
 from swarmbus.features.releases.workflows.rollback.rollback_target import report_rejection
 from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 from swarmbus.kit.errors import (
+    Conflict,
     FailedPrecondition,
     InvalidArgument,
     NotFound,
@@ -102,7 +104,9 @@ async def load_app_directory(
         with reading_only_from(checkout.root if checkout else None):
             return await load_app(directory, options, files, sources, checkout, reporting)
 
-    async def reload() -> StackFile:
+    async def reload(newer: Sequence[Release]) -> StackFile:
+        if checkout is None:  # A checkout has its own check.
+            await asyncio.to_thread(_check_contains, directory, newer)
         return (await _load_and_report(context, load, printed))[0].file
 
     app, printed = await _load_and_report(context, load)
@@ -123,6 +127,18 @@ async def load_app_directory(
     source = f"{settings.source} at {await asyncio.to_thread(compute_version_name, directory, context.clock)}"
     commit, message, is_dirty = await asyncio.to_thread(read_commit, directory)
     return app.file, settings._replace(source=source, commit=commit, commit_message=message, is_dirty=is_dirty)
+
+
+def _check_contains(directory: Path, releases: Sequence[Release]) -> None:
+    """Raise Conflict unless a directory's commit has the code that these releases deployed."""
+    for release in releases:
+        if release.is_partial or release.state is ReleaseState.ROLLED_BACK:
+            continue
+        if release.is_dirty or not is_in_history(directory, release.commit):
+            raise Conflict(
+                f"release {release.number} of {release.stack} deployed other code in the meantime, so nothing was changed",
+                hint="to replace that code, deploy again",
+            )
 
 
 async def _load_and_report(

@@ -51,6 +51,9 @@ def with_baseline(
     found = [(probe.address, result) for probe, result in results if result is not None and result.is_conclusive]
     live = {(address.service, address.port.published_port): int(result.reach) for address, result in found}
     slow = {(address.service, address.port.published_port) for address, result in found if result.is_timed_out}
+    # A rollback helps a failing service if it returns to an earlier version that did better.
+    better = {name for name, port, reach in precedent.responded if reach > live.get((name, port), reach)}
+    found = [each for each in found if each[0].service not in better & plan.rollback_targets.keys()]
     # The running version doesn't set the standard if a failed release left it, or if it already has a rotated secret.
     for name, port, reach in (each for each in precedent.responded if each[0] in existing):
         is_unknown = (name, port) not in live or (name, port) in slow

@@ -18,7 +18,13 @@ from swarmbus.client.images import with_image
 from swarmbus.features.releases.build_records import BuildRecord
 from swarmbus.features.releases.core.rollout.failures import decode_error
 from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH
-from swarmbus.features.releases.messages import PACKED_PLAN_BYTES_MAX, PLAN_BYTES_MAX, ReleaseEvent, ReleaseProgress
+from swarmbus.features.releases.messages import (
+    PACKED_PLAN_BYTES_MAX,
+    PLAN_BYTES_MAX,
+    ROTATIONS_FIELD,
+    ReleaseEvent,
+    ReleaseProgress,
+)
 from swarmbus.features.releases.records import (
     HintScope,
     Release,
@@ -27,14 +33,13 @@ from swarmbus.features.releases.records import (
     ReleaseStatus,
     ReleaseStep,
     check_is_latest,
-    get_latest_number,
     pack_plan,
 )
 from swarmbus.features.releases.workflows.deploying.app_files import check_app_files, check_directories_stay
 from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
 from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
 from swarmbus.features.releases.workflows.deploying.repeated_notices import hash_notice, select_new_notices
-from swarmbus.features.releases.workflows.deploying.turns import TURNS_MAX, wait_for_turn
+from swarmbus.features.releases.workflows.deploying.turns import TURNS_MAX, may_plan_again, wait_for_turn
 from swarmbus.features.releases.workflows.planning import apply
 from swarmbus.features.releases.workflows.planning.access import hash_inputs
 from swarmbus.features.releases.workflows.planning.build import (
@@ -108,8 +113,8 @@ class SourceDeploySettings(NamedTuple):
     """The notices from before the build, which the next deployment omits."""
     follows: int = 0
     """The stack's latest release when the application was loaded."""
-    reload: Callable[[], Awaitable[StackFile]] | None = None
-    """Loads and checks the application again, because its stack depends on the services that run."""
+    reload: Callable[[Sequence[Release]], Awaitable[StackFile]] | None = None
+    """Loads and checks the application again after these releases, because its stack depends on their result."""
 
     def format_source(self, tags: Iterable[str]) -> str:
         """Return ``source`` with the version in the images' tags if the two differ only in the timestamp."""
@@ -210,7 +215,8 @@ class Deployment:
                 return await change()
             except Conflict:
                 history = await self.context.client.releases.list(stack)
-                if self.number != number or self.options.follows is not None or get_latest_number(history) == follows:
+                has_started = self.number != number
+                if has_started or self.options.follows is not None or not may_plan_again(history, follows):
                     raise
             finally:
                 self._follows = None
@@ -230,7 +236,8 @@ class Deployment:
             await self.check_is_current(file.name)
             current = file
             if app is not None and app.reload is not None and self._follows != app.follows:
-                current = await app.reload()
+                history = await self.context.client.releases.list(file.name)
+                current = await app.reload([release for release in history if release.number > app.follows])
             prepared, end, planner = await prepare_deployment(self.context, current, self.options)
             earlier = await list_stack_services(self.context, file.name, with_retained=True)  # Databases are retained.
             if built is None or not built.is_current(prepared, planner.snapshot.variables):
@@ -421,7 +428,7 @@ class Deployment:
             plan = replace(plan, variables=None, follows=self.options.follows)
         with suppress(Unimplemented):  # The leader is in safe mode, for which 0.5.0 uses this error.
             if _fits_in_record(plan):
-                with ignore_unknown_field("StartReleaseRequest.plan.rotations"):
+                with ignore_unknown_field(ROTATIONS_FIELD):
                     return await context.client.releases.start(plan)
             if _fits_in_record(replace(plan, rotations=())):
                 context.output.on_interrupt = "interrupted: secrets may have changed. Deploy again to continue"

@@ -33,6 +33,12 @@ def find_blocking_release(history: Sequence[Release], *, is_deployment: bool) ->
     return next((release for release in reversed(history) if release.state.is_running), None)
 
 
+def may_plan_again(history: Sequence[Release], follows: int) -> bool:
+    """Return whether other changes got ahead of a command. It must not undo a rollback, or the stack's removal."""
+    newer = [release for release in history if release.number > follows]
+    return bool(newer) and not any(release.restores for release in newer)
+
+
 async def wait_for_turn(context: Context, stack: str, timeout_s: float | None, *, is_deployment: bool) -> int:
     """Return the number of the stack's latest release, once a change may follow it."""
     started_at = context.clock.monotonic()

@@ -85,9 +85,8 @@ async def release_changes(
     try:
         await deployment.release(release)
     finally:
-        status = deployment.status
-        if status.applied and status.state in {records.ReleaseState.FAILED, records.ReleaseState.SUPERSEDED}:
-            note(f"not all processes may run with the stored variables; `swarmctl env ls {app}` lists those")
+        if deployment.status.state in {records.ReleaseState.FAILED, records.ReleaseState.SUPERSEDED}:
+            note(f"the change may be stored; `swarmctl env ls {app}` shows that, and the processes that lack it")
     if deployment.failures and deployment.number:
         current = records.find_current_release(await context.client.releases.list(app))
         if current is not None and current.state is records.ReleaseState.SUPERSEDED:
