@@ -8,7 +8,7 @@ import shlex
 import tarfile
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import chdir, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -30,9 +30,11 @@ from swarmbus.features.releases.client import Releases
 from swarmbus.features.releases.workflows.planning import build as planning
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, get_hints
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
+from swarmbus.kit.model.workloads.derivations import Derivation
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.stacks import list_stack_expiries
-from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.operations.variables_record import fetch_variables, store_changes
 from tests.shell.applications import test_app_releases as releases
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
@@ -62,10 +64,10 @@ class Site:
         self.bundles: dict[str, str] = {}
         self.blog: Blog
 
-    def commit(self, version: str, command: str = BUILD) -> None:
+    def commit(self, version: str, command: str = BUILD, **keys: Any) -> None:
         build = {"context": ".", "x-command": command.replace("$", "$$")}
         web = {"x-driver": "process", "command": ["sleep", "1"], "build": build, "deploy": {**QUICK, "replicas": 0}}
-        self.git.commit({"stack.yaml": render(web=web), "version": f"{version}\n"})
+        self.git.commit({"stack.yaml": render(web=web | keys), "version": f"{version}\n"})
 
     async def deploy(self, app: str = "blog", variables: str = "", **options: Any) -> None:
         if variables:
@@ -317,6 +319,31 @@ def test_listed_variables_can_be_copied(run: Any, tmp_path: Path, monkeypatch: p
             assert (await fetch_variables(blog.client, app)).values == values
 
     run(test)
+
+
+@pytest.mark.parametrize("has_git", [True, False])
+def test_domain_that_changes_input_rebuilds_or_changes_nothing(
+    with_site: Test, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_git: bool
+) -> None:
+    monkeypatch.setattr(domain, "list_domains", AsyncMock(return_value=[]))
+    entries = {"SITE": OLD, **Derivation(template="{url}", url=OLD).to_entry("SITE")}
+
+    async def test(site: Site) -> None:
+        site.commit("v2", ports=["80"])
+        if not has_git:
+            site.git.run("rm -r .git")
+        await store_changes(site.blog.client, "blog", VariableChanges(values=entries))
+        await site.deploy()
+        before = await site.snapshot()
+        with chdir(tmp_path), pytest.raises(NeedsRebuild, match="nothing was changed"):
+            await swarmctl(site.blog, "domain add -a blog a.test")
+        assert await site.snapshot() == before
+        await swarmctl(site.blog, "domain add -a blog a.test")
+        assert site.read() == "v2 https://a.test"
+        await swarmctl(site.blog, "domain rm -a blog a.test")
+        assert site.read() == f"v2 {OLD}"
+
+    with_site(test)
 
 
 @pytest.mark.parametrize("is_removed", [True, False])

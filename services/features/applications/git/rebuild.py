@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -60,16 +60,12 @@ async def stage_changes(context: Context, app: str, changes: Changes) -> AppVari
 
 async def rebuild_app(deployment: Deployment, app: str, needed: NeedsRebuild, changes: Changes) -> None:
     """Deploy the code of ``needed.app`` as ``app``, with these changes. Raises ``needed`` if its source isn't here."""
-    context, note = deployment.context, deployment.context.output.print_to_stderr
+    context = deployment.context
     await deployment.wait_for_turn(app, is_deployment=False)
     async with _open_source(deployment, app, needed) as checkout:
-        note(f"building {app} again, for {format_names(needed.names)}")
         old = await stage_changes(context, app, changes)
-        stored = await fetch_variables(context.client, app)
-        if stored.by_operators & stored.environment.keys():  # A local build wouldn't receive their values.
-            deployment.options = replace(deployment.options, build="cluster")
         try:
-            await deploy_app(deployment, checkout.directory if checkout else Path(), SetupOffer(), checkout=checkout)
+            await _deploy_source(deployment, app, needed, checkout)
         except SwarmError as error:
             if changes and not _has_started(deployment):
                 error.__notes__ = [*getattr(error, "__notes__", ()), *needed.__notes__]
@@ -77,6 +73,25 @@ async def rebuild_app(deployment: Deployment, app: str, needed: NeedsRebuild, ch
         finally:
             if changes and (not _has_started(deployment) or deployment.status.state is ReleaseState.ROLLED_BACK):
                 await _restore_variables(context, app, old, changes)
+
+
+async def rebuild_after(
+    deployment: Deployment, app: str, needed: NeedsRebuild, change: Callable[[], Awaitable[object]]
+) -> None:
+    """Release a change, and then build its inputs in. Raises ``needed``, before the change, if the source isn't here."""
+    async with _open_source(deployment, app, needed) as checkout:
+        await change()
+        if not deployment.failures:
+            deployment.options = replace(deployment.options, follows=deployment.number or deployment.options.follows)
+            await _deploy_source(deployment, app, needed, checkout)
+
+
+async def _deploy_source(deployment: Deployment, app: str, needed: NeedsRebuild, checkout: Checkout | None) -> None:
+    deployment.context.output.print_to_stderr(f"building {app} again, for {format_names(needed.names)}")
+    stored = await fetch_variables(deployment.context.client, app)
+    if stored.by_operators & stored.environment.keys():  # A local build wouldn't receive their values.
+        deployment.options = replace(deployment.options, build="cluster")
+    await deploy_app(deployment, checkout.directory if checkout else Path(), SetupOffer(), checkout=checkout)
 
 
 def _has_started(deployment: Deployment) -> bool:

@@ -12,7 +12,10 @@ from swarmbus.features.applications.core.derived_values import is_address_list, 
 from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.features.applications.core.setup.model import format_env_command
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
-from swarmbus.features.applications.workflows.build_inputs import describe_rebuild, list_changed_build_inputs
+from swarmbus.features.applications.workflows.build_inputs import (
+    NeedsRebuild,
+    list_changed_build_inputs,
+)
 from swarmbus.features.applications.workflows.checks.allowed_hosts import append_host
 from swarmbus.features.applications.workflows.derived_variables import fetch_derivations, find_site_service
 from swarmbus.features.applications.workflows.settings import change_settings
@@ -43,8 +46,11 @@ async def fetch_site(context: Context, app: str) -> Service:
 
 
 @in_turn
-async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str]) -> bool:
-    """Serve a site at these hosts over HTTPS. If necessary, the leader selects the default ACME server."""
+async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str], *, will_rebuild: bool = False) -> bool:
+    """Serve a site at these hosts over HTTPS. If necessary, the leader selects the default ACME server.
+
+    Without ``will_rebuild``, raises NeedsRebuild if the build has a variable that follows the domains.
+    """
     context, hosts = deployment.context, list(dict.fromkeys(map(parse_domain, hosts)))
     site, variables = await fetch_site(context, app), await _fetch_for_change(context, app)
     new = {*hosts} - _list_hosts(site.spec)
@@ -57,7 +63,7 @@ async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str]) ->
     routed, note = with_domains(site.spec, hosts), context.output.print_to_stderr
     if get_acme_hosts_by_secret(routed):
         await _check_acme_server(context)
-    is_changed = await _change_domains(deployment, app, site, variables, add=hosts)
+    is_changed = await _change_domains(deployment, app, site, variables, add=hosts, will_rebuild=will_rebuild)
     if not deployment.failures and PROXY_LABEL in routed.annotations.labels.keys() - site.spec.annotations.labels:
         note(
             "gateways now replace X-Forwarded headers: behind your own proxy or CDN, set the port option trusted-proxy"
@@ -66,7 +72,7 @@ async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str]) ->
 
 
 @in_turn
-async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str]) -> bool:
+async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str], *, will_rebuild: bool = False) -> bool:
     context, hosts = deployment.context, list(dict.fromkeys(map(parse_domain, hosts)))
     site, variables = await fetch_site(context, app), await _fetch_for_change(context, app)
     declared, stored = _list_hosts(without_domains(site.spec)), variables.settings.domains
@@ -78,7 +84,7 @@ async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str])
             raise NotFound(f"{app} has no domain {host!r}; its domains: {', '.join(stored) or 'none'}")
         if host in declared:
             context.output.print_to_stderr(f"warning: {reason}")
-    return await _change_domains(deployment, app, site, variables, remove=hosts)
+    return await _change_domains(deployment, app, site, variables, remove=hosts, will_rebuild=will_rebuild)
 
 
 async def remove_unserved_domains(context: Context, app: str, hosts: Sequence[str]) -> bool:
@@ -142,6 +148,7 @@ async def _change_domains(
     *,
     add: Sequence[str] = (),
     remove: Sequence[str] = (),
+    will_rebuild: bool,
 ) -> bool:
     context, note = deployment.context, deployment.context.output.print_to_stderr
     changes = build_domain_changes(variables.values, add=add, remove=remove)
@@ -153,6 +160,13 @@ async def _change_domains(
             values[name], entries = value, {name: value, **derivation.to_entry(name)}
             changes |= entries
             unapproved += entries if has_unapproved_domain or name in variables.unapproved else ()
+    if values and not will_rebuild and (stale := await list_changed_build_inputs(context, app, values)):
+        raise NeedsRebuild(
+            f"nothing was changed, because {app} needs a new build for {', '.join(stale)}, which follows its domains",
+            "run `swarmctl app domain` in its repository, or in its directory right after you deploy it",
+            app=app,
+            names=stale,
+        )
     source = f"app domain {'add' if add else 'rm'} {' '.join((*add, *remove))}"
     is_changed = await change_settings(deployment, app, source, changes, unapproved=unapproved)
     if deployment.failures:
@@ -161,9 +175,6 @@ async def _change_domains(
         return is_changed
     if values:
         note(f"updated {', '.join(values)}")
-        if stale := await list_changed_build_inputs(context, app, values):
-            note(f"warning: the build of {app} still has the previous {', '.join(stale)}")
-            note(f"  hint: {await describe_rebuild(context, app)}")
     environment = parse_assignments(site.spec.task.container.env)
     own = {name: value for name, value in environment.items() if name not in derivations and is_address_variable(name)}
     for line in _list_variable_hints(app, own, domains if add else (), remove):

@@ -20,6 +20,7 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.features.applications.workflows import domains
+from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild
 from swarmbus.features.applications.workflows.domain_status import DomainStatus, list_domains
 from swarmbus.features.releases.cli.deploy_command import create_deployment
 from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
@@ -57,10 +58,14 @@ async def _run_domain(context: Context, flags: argparse.Namespace) -> CommandExi
         return CommandExitCode.OK
     app = await resolve_app(context, flags, is_read_only=is_list)
     deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
-    if flags.action == "add":
-        await domains.add_domains(deployment, app, hosts)
-    elif hosts:
-        await domains.remove_domains(deployment, app, hosts)
+    change = partial(domains.remove_domains if is_removal else domains.add_domains, deployment, app, hosts)
+    try:
+        if hosts:
+            await change()
+    except NeedsRebuild as needed:
+        from swarmbus.features.applications.git.rebuild import rebuild_after  # noqa: PLC0415 - slow to import, because it loads the builders
+
+        await rebuild_after(deployment, app, needed, partial(change, will_rebuild=True))
     if deployment.failures:
         return await deployment.report(app, output.print_to_stderr)
     found = await list_domains(context, app, awaited=() if flags.detach else hosts)
