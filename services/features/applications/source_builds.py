@@ -30,7 +30,7 @@ from swarmbus.features.applications.cluster_builds.source_jobs import (
     start_source_job,
 )
 from swarmbus.features.applications.core.build_hints import hints_for_app
-from swarmbus.features.applications.core.build_inputs import collect_values, record_variables
+from swarmbus.features.applications.core.build_inputs import collect_values, hash_arguments, record_variables
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
 from swarmbus.features.releases.build_records import BuildVariables
 from swarmbus.features.releases.workflows.planning.build import NodeImage, PackagedApp, SourceBuild, SourceBuildsPart
@@ -130,7 +130,7 @@ async def _record_variables(
     received = {name: value for name, value in source.variables.environment.items() if name not in masked}
     values = collect_values(source.owners, received)
     recorded = record_variables(values, result.written_variables, has_front_end=result.has_front_end)
-    return replace(recorded, secrets=source.options.build_secrets)
+    return replace(recorded, secrets=source.options.build_secrets, arguments=hash_arguments(source.build.args))
 
 
 async def _hash_inputs(context: Context, source: SourceBuild) -> str:

@@ -32,6 +32,8 @@ class BuildVariables(Value, frozen=True, kw_only=True):
     """Any other variable whose name starts with one of these wasn't set, and would change the image."""
     secrets: tuple[str, ...] = ()
     """The names of the build secrets, which the next build needs too."""
+    arguments: dict[str, str] = {}
+    """The digest of each of the stack file's ``build.args``."""
 
 
 class BuildRecord(Value, frozen=True, kw_only=True):

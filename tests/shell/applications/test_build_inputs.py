@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 import shlex
 import tarfile
@@ -26,9 +27,11 @@ from swarmbus.features.applications.cli.app import domain, promote
 from swarmbus.features.applications.cli.push import Push
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild
+from swarmbus.features.releases.build_records import BuildRecord, BuildVariables
 from swarmbus.features.releases.client import Releases
 from swarmbus.features.releases.workflows.planning import build as planning
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, get_hints
+from swarmbus.features.releases.workflows.rollout import rollout
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, get_hints
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.derivations import Derivation
@@ -65,7 +68,7 @@ class Site:
         self.blog: Blog
 
     def commit(self, version: str, command: str = BUILD, **keys: Any) -> None:
-        build = {"context": ".", "x-command": command.replace("$", "$$")}
+        build = {"context": ".", "x-command": command.replace("$", "$$"), "args": keys.pop("args", {})}
         web = {"x-driver": "process", "command": ["sleep", "1"], "build": build, "deploy": {**QUICK, "replicas": 0}}
         self.git.commit({"stack.yaml": render(web=web | keys), "version": f"{version}\n"})
 
@@ -208,6 +211,84 @@ def test_commit_outside_own_history_is_not_built(with_site: Test) -> None:
         site.git.run("git checkout -q HEAD~")
         with pytest.raises(NeedsRebuild):
             await swarmctl(site.blog, "set blog VITE_API=1")
+
+    with_site(test)
+
+
+@pytest.mark.parametrize("keys", [{"args": {"SITE": "${SHELL_VALUE:-none}"}}, {"user": "${SHELL_VALUE:-1}"}])
+def test_commit_is_not_rebuilt_without_shell_variables_of_its_deployment(with_site: Test, keys: dict[str, Any]) -> None:
+    async def test(site: Site) -> None:
+        site.commit("v2", **keys)
+        await site.deploy(environment={"SHELL_VALUE": "1000"})
+        before = await site.snapshot()
+        with pytest.raises(NeedsRebuild):
+            await swarmctl(site.blog, "set blog VITE_API=1")
+        assert await site.snapshot() == before
+
+    with_site(test)
+
+
+@pytest.mark.parametrize("setting", ["args", "user"])
+def test_promotion_takes_no_argument_or_setting_of_source(with_site: Test, setting: str) -> None:
+    async def test(site: Site) -> None:
+        keys = {"args": {"VITE_API": "${API:-none}"}} if setting == "args" else {}
+        site.commit("v2", **keys)
+        await site.deploy(environment={"API": OLD})
+        site.commit("v3", **(keys or {"user": "1000"}))
+        await site.deploy("staging", "" if keys else f"SITE={NEW}", environment={"API": NEW})
+        before = await site.snapshot()
+        with pytest.raises(NeedsRebuild):
+            await swarmctl(site.blog, "promote staging blog")
+        assert await site.snapshot() == before
+
+    with_site(test)
+
+
+def test_rebuild_after_failed_migration_builds_running_commit(with_site: Test) -> None:
+    async def test(site: Site) -> None:
+        await site.deploy()
+        site.commit("v2")
+        file = json.loads((site.git.directory / "stack.yaml").read_text())
+        file["services"]["release"] = file["services"]["web"] | {"deploy": {"mode": "replicated-job"}}
+        site.git.commit({"stack.yaml": json.dumps(file)})
+        with pytest.raises(SwarmError):  # No node can run the job.
+            await site.deploy(timeout_s=5)
+        await swarmctl(site.blog, "set blog VITE_API=1 --timeout 5s")
+        assert site.read() == "v1 1"
+
+    with_site(test)
+
+
+def test_rebuild_that_fails_before_it_changes_process_stores_nothing(
+    with_site: Test, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def test(site: Site) -> None:
+        await site.deploy()
+        monkeypatch.setattr(rollout, "apply_service_step", AsyncMock(side_effect=FailedPrecondition("rejected")))
+        with pytest.raises(FailedPrecondition, match="rejected"):
+            await swarmctl(site.blog, "set blog VITE_API=1 --detach")
+        assert not (await fetch_variables(site.blog.client, "blog")).values
+
+    with_site(test)
+
+
+def test_record_of_operator_does_not_replace_that_of_admin_only_process(with_site: Test) -> None:
+    async def test(site: Site) -> None:
+        await site.deploy(variables=f"SITE={OLD}")
+        await swarmctl(site.blog, "set blog A=1")
+        digest = site.blog.spec("web").task.container.image.partition("@")[2]
+        with acting_as("ana"):
+            await site.blog.client.releases.save_build("blog", BuildRecord(digest=digest, variables=BuildVariables()))
+        await swarmctl(site.blog, f"set blog SITE={NEW}")
+        assert site.read() == f"v1 {NEW}"
+
+    with_site(test)
+
+
+def test_staged_variables_are_checked(with_site: Test) -> None:
+    async def test(site: Site) -> None:
+        with pytest.raises(InvalidArgument, match="at most 5000"):
+            await swarmctl(site.blog, f"set --stage blog {' '.join(f'V{x}=' for x in range(5001))}")
 
     with_site(test)
 

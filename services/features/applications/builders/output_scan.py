@@ -48,6 +48,7 @@ def scan_output(request: BuildRequest, directory: Path, files: Sequence[str]) ->
         if hidden and placeholder in content and placeholder in _PRISMA_DEFAULT.sub(b"", content):
             error = FailedPrecondition(f"the build wrote the placeholder for a secret to {path}")
             error.add_note(f"a build can't read {format_names(hidden)}; read such a variable when the application runs")
+            error.add_note("if an operator set it, deploy with --build cluster")
             error.add_note("or give the build a value that can be uploaded, in build.args or in the build command")
             raise error
         found.update(x for x in wanted.keys() - found - {*hidden} if any(each in content for each in wanted[x]))

@@ -25,6 +25,7 @@ from swarmbus.features.applications.builders.toolchain import (
     Language,
     Toolchain,
 )
+from swarmbus.features.applications.core.build_inputs import FRONT_END_PREFIXES
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
@@ -182,7 +183,7 @@ def _mask_database_setting(name: str, value: str) -> str | None:
 
 
 def _replace_templates(name: str, value: str) -> str:
-    if _TEMPLATE.fullmatch(value):
+    if _TEMPLATE.fullmatch(value) and not name.startswith(FRONT_END_PREFIXES):  # Those must be found in the output.
         return next((text for suffixes, text in _URL_PLACEHOLDERS if name.endswith(suffixes)), PLACEHOLDER)
     return _TEMPLATE.sub(PLACEHOLDER, value)
 

@@ -164,9 +164,7 @@ async def _unset_variables(context: Context, flags: argparse.Namespace) -> Comma
 async def _apply_changes(context: Context, flags: argparse.Namespace, app: str, changes: Changes) -> CommandExitCode:
     await _warn_about_typo(context, app)
     if flags.stage:
-        from swarmbus.features.applications.git.rebuild import stage_changes  # noqa: PLC0415 - slow to import, because it loads the builders
-
-        await stage_changes(context, app, changes)
+        await environment.stage_changes(context, app, changes)
         context.output.print_to_stderr(
             f"the variables are stored; to apply them, {await describe_rebuild(context, app)}"
         )

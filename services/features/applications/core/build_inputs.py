@@ -42,6 +42,16 @@ def list_changed_inputs(built: BuildVariables, values: Values) -> list[str]:
     return sorted(name for name in names if built.digests.get(name, "") not in _hash_values(name, values))
 
 
+def hash_arguments(arguments: Iterable[tuple[str, str]]) -> dict[str, str]:
+    return {name: _hash_values(name, {name: [value]})[0] for name, value in arguments}
+
+
+def list_changed_arguments(built: BuildVariables, other: BuildVariables) -> list[str]:
+    """Return the build arguments that determine an image, and that another application's build had otherwise."""
+    changed = {name for name, _ in built.arguments.items() ^ other.arguments.items()}
+    return sorted(name for name in changed if name in built.digests or name.startswith(built.prefixes))
+
+
 def _hash_values(name: str, values: Values) -> list[str]:
     texts = (f"{name}={each}".encode(errors="surrogateescape") for each in values.get(name, ()))
     return [hashlib.sha256(each).hexdigest()[:32] for each in texts] or [""]

@@ -3,6 +3,7 @@
 Invariants:
 
 - Only deployed code is built. A commit must be in the user's own history, because any operator can name one.
+- A rebuild changes no setting, so it stops if the source's stack file or build arguments differ from those that run.
 - Changed variables stay stored only if the cluster still releases, or has released, the build that has them.
 """
 
@@ -10,52 +11,48 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from swarmbus.client.images import with_image
+from swarmbus.features.applications.core.build_inputs import hash_arguments
+from swarmbus.features.applications.core.promotion import with_build
 from swarmbus.features.applications.git.commit_deploy import CommitSource, Pusher, open_commit
 from swarmbus.features.applications.git.repository import GitError, run_git
-from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild, fetch_build_records
-from swarmbus.features.applications.workflows.environment import check_variables
+from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild, fetch_build_records, group_by_build
+from swarmbus.features.applications.workflows.environment import stage_changes
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import detect_app_origin, is_in_history, is_same_app
 from swarmbus.features.applications.workflows.source.directory_deploy import Checkout, deploy_app, load_app
-from swarmbus.features.releases.records import ReleaseState, find_current_release
+from swarmbus.features.releases.build_records import BuildRecord, BuildVariables
+from swarmbus.features.releases.core.commits import find_code_release
+from swarmbus.features.releases.records import PlanAction, ReleaseState
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
+from swarmbus.features.releases.workflows.stack.last_applied import file_settable_spec
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import format_names
-from swarmbus.kit.model.workloads.app_variables import PROGRAM, Changes, VariableChanges
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, Changes, is_app_process
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.runtime.text_files import reading_only_from
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.app_processes import list_lasting_processes
 from swarmbus.operations.context import CallbackReporter, Context, fetch_cluster_time
 from swarmbus.operations.stacks import list_app_processes, list_stack_expiries
 from swarmbus.operations.variables_record import (
     AppVariables,
-    add_variables,
     apply_changes,
     fetch_variables,
     invert_changes,
     update_variables,
 )
-
-
-async def stage_changes(context: Context, app: str, changes: Changes) -> AppVariables:
-    """Store changes without updating a process, and return the previous variables."""
-    check_variables(changes)
-    specs, is_admin = [each.spec for each in await list_app_processes(context, app)], await context.is_admin()
-    admin_only = await fetch_admin_only(context, specs)
-
-    def change(old: AppVariables) -> AppVariables:
-        new = apply_changes(old, VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes)))
-        for spec in specs:
-            add_variables(spec, new, admin_only)  # Reject the change before it is stored.
-        return new
-
-    return (await update_variables(context.client, app, change, is_admin=is_admin))[0]
+from swarmbus.spec.stack.file import StackFile
 
 
 async def rebuild_app(deployment: Deployment, app: str, needed: NeedsRebuild, changes: Changes) -> None:
@@ -63,6 +60,9 @@ async def rebuild_app(deployment: Deployment, app: str, needed: NeedsRebuild, ch
     context = deployment.context
     await deployment.wait_for_turn(app, is_deployment=False)
     async with _open_source(deployment, app, needed) as checkout:
+        if changes:  # Only this command can restore them.
+            deployment.options = replace(deployment.options, wait=True)
+        images = await _list_images(context, app)
         old = await stage_changes(context, app, changes)
         try:
             await _deploy_source(deployment, app, needed, checkout)
@@ -71,7 +71,10 @@ async def rebuild_app(deployment: Deployment, app: str, needed: NeedsRebuild, ch
                 error.__notes__ = [*getattr(error, "__notes__", ()), *needed.__notes__]
             raise
         finally:
-            if changes and (not _has_started(deployment) or deployment.status.state is ReleaseState.ROLLED_BACK):
+            has_failed = deployment.status.state in {ReleaseState.FAILED, ReleaseState.ROLLED_BACK}
+            if changes and (
+                not _has_started(deployment) or (has_failed and await _list_images(context, app) == images)
+            ):
                 await _restore_variables(context, app, old, changes)
 
 
@@ -92,6 +95,10 @@ async def _deploy_source(deployment: Deployment, app: str, needed: NeedsRebuild,
     if stored.by_operators & stored.environment.keys():  # A local build wouldn't receive their values.
         deployment.options = replace(deployment.options, build="cluster")
     await deploy_app(deployment, checkout.directory if checkout else Path(), SetupOffer(), checkout=checkout)
+
+
+async def _list_images(context: Context, app: str) -> set[str]:
+    return {process.spec.task.container.image for process in await list_lasting_processes(context, app)}
 
 
 def _has_started(deployment: Deployment) -> bool:
@@ -115,20 +122,22 @@ async def _open_source(deployment: Deployment, app: str, needed: NeedsRebuild) -
     """Yield the deployed commit, or None for the current directory. Sets the deployment's options for its build."""
     context, owner, releases = deployment.context, needed.app, deployment.context.client.releases
     history, processes = await releases.list(app), await list_app_processes(context, owner)
-    current = find_current_release(history if owner == app else await releases.list(owner))
-    if current is None or not any(x.spec.task.container.image == current.images.get(x.name) for x in processes):
+    deployed = [
+        release for release in (history if owner == app else await releases.list(owner)) if not release.is_partial
+    ]
+    if (current := find_code_release((process.spec for process in processes), deployed)) is None:
         raise needed
     reply = await releases.get(owner, current.origin or current.number)
-    records = await fetch_build_records(context, owner, [each.spec for each in processes])
     specs = [each.spec for each in await list_app_processes(context, app)]
     if reply.untrusted_author and any(map((await fetch_admin_only(context, specs)).describe, specs)):
         raise needed
+    records = await fetch_build_records(context, app, specs)
     secrets = tuple(sorted({*x.variables.secrets for x in records.values() if x.variables}))
     latest = history[-1].number if history else 0
     options = replace(deployment.options, build_secrets=secrets, resolve_image="changed", follows=latest)
     if end := (await list_stack_expiries(context)).get(app):  # Without a TTL, a preview would become permanent.
         options = replace(options, ttl=f"{max(1, round(end.at - await fetch_cluster_time(context)))}s")
-    path = reply.plan.commit_path if reply.plan else ""
+    path = reply.plan.commit_path if reply.plan and owner == app else ""
     local, label = replace(options, environment=os.environ), processes[0].spec.annotations.labels[PROGRAM]
     if owner == app and not path and await _is_deployed_directory(context, label, local):
         deployment.options = local
@@ -137,11 +146,47 @@ async def _open_source(deployment: Deployment, app: str, needed: NeedsRebuild) -
     repository = await asyncio.to_thread(_find_repository, current.commit)
     if repository is None or current.is_dirty:
         raise needed
-    deployment.options = replace(options, build="prefer-cluster")
+    deployment.options = replace(options, build="cluster" if reply.untrusted_author else "prefer-cluster")
     origin = await asyncio.to_thread(detect_app_origin, repository)
     pusher = Pusher(origin, True, False, f"swarmctl deploy --name {app} --drop-settings")
     async with open_commit(context, app, CommitSource(repository, current.commit, path), pusher) as checkout:
+        silent = Context(context.client, CallbackReporter(None), context.clock)
+        try:
+            with reading_only_from(checkout.root):
+                loaded = await load_app(checkout.directory, deployment.options, (), (), checkout, silent)
+            _, plan = await plan_stack(silent, loaded.file, deployment.options)
+        except (InvalidArgument, FailedPrecondition) as error:
+            raise needed from error
+        if not (_changes_only_code(plan, is_promotion=owner != app) and _has_arguments(loaded.file, specs, records)):
+            needed.__notes__ = [f"{app} has settings that its commit doesn't have", *needed.__notes__]
+            raise needed
         yield checkout
+
+
+def _changes_only_code(plan: DeploymentPlan, *, is_promotion: bool) -> bool:
+    """Return whether a plan replaces only images, and the commands of a promotion or of one-time jobs."""
+    for step in plan.steps:
+        if step.verb is PlanAction.LEAVE:
+            continue
+        old, new = step.old, step.spec
+        if old is None or new is None or not is_app_process(old):
+            return False
+        if is_promotion or is_unscheduled_job(old):
+            new = with_build(new, old)
+        new = with_image(new, old.task.container.image, old.task.placement.platforms)
+        if file_settable_spec(new) != file_settable_spec(old):
+            return False
+    return all(step.verb == PlanAction.LEAVE for step in plan.object_steps)
+
+
+def _has_arguments(file: StackFile, specs: Sequence[ServiceSpec], records: Mapping[str, BuildRecord]) -> bool:
+    """Return whether a stack has the build arguments with which the running images were built."""
+    for digest, owners in group_by_build(specs).items():
+        built = records.get(digest, BuildRecord()).variables or BuildVariables()
+        builds = filter(None, (file.builds.get(spec.annotations.name) for spec in owners))
+        if any(hash_arguments(build.args) != built.arguments for build in builds):
+            return False
+    return not any(build.dockerfile for build in file.builds.values())  # Nothing records their arguments.
 
 
 async def _is_deployed_directory(context: Context, origin_label: str, options: DeployOptions) -> bool:

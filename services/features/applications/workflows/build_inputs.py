@@ -8,22 +8,30 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.client.client import call_method
-from swarmbus.features.applications.core.build_inputs import collect_values, list_changed_inputs, record_variables
+from swarmbus.features.applications.core.build_inputs import (
+    collect_values,
+    list_changed_arguments,
+    list_changed_inputs,
+    record_variables,
+)
 from swarmbus.features.applications.core.follow_messages import LIST_FOLLOWS, ListFollowsRequest
 from swarmbus.features.releases.build_records import BuildRecord, BuildVariables
 from swarmbus.features.releases.records import find_current_release
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.grouping import group_values
+from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry, split_image
 from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.app_variables import Changes, get_app_variables
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes
 from swarmbus.operations.variables_record import fetch_variables
@@ -48,11 +56,22 @@ def group_by_build(specs: Iterable[ServiceSpec]) -> dict[str, list[ServiceSpec]]
     return dict(group_values((split_image(image)[2], x) for image, x in native if is_in_builtin_registry(image)))
 
 
-async def fetch_build_records(context: Context, app: str, specs: Iterable[ServiceSpec]) -> dict[str, BuildRecord]:
-    """Return the newest record of each image that has one, by digest."""
+async def fetch_build_records(context: Context, app: str, specs: Sequence[ServiceSpec]) -> dict[str, BuildRecord]:
+    """Return the newest record of each image that has one, by digest.
+
+    Operators can store any record. For an admin-only process, theirs neither replaces an admin's nor selects secrets.
+    """
     digests = group_by_build(specs).keys() - {""}
-    found = await context.client.releases.list_builds(app, digests) if digests else ()
-    return {each.digest: _with_variables(each) for each in sorted(found, key=lambda each: each.after_release)}
+    if not (found := await context.client.releases.list_builds(app, digests) if digests else ()):
+        return {}
+    is_protected = any(map((await fetch_admin_only(context, specs)).describe, specs))
+    records = {}
+    for record in sorted(found, key=lambda record: (is_protected and record.is_trusted, record.after_release)):
+        variables = record.variables
+        if variables and is_protected and not record.is_trusted:
+            variables = replace(variables, secrets=())
+        records[record.digest] = _with_variables(replace(record, variables=variables))
+    return records
 
 
 def _with_variables(record: BuildRecord) -> BuildRecord:
@@ -114,14 +133,36 @@ async def check_promoted_inputs(
     names = set(list_stale_inputs(records, promoted, own))
     if unknown := [x for digest, each in group_by_build(build).items() if _is_unknown(records, digest) for x in each]:
         names.update(list_stale_inputs({}, unknown, get_app_variables(unknown[0])))
+    running = [process.spec for process in await list_app_processes(context, target)]
+    for built, replaced in product(records.values(), (await fetch_build_records(context, target, running)).values()):
+        if built.variables and replaced.variables and _share_process(built, build, replaced, running):
+            names.update(list_changed_arguments(built.variables, replaced.variables))
     if names:
         raise NeedsRebuild(
             f"cannot promote {source}: {target} needs its own build for {format_names(sorted(names))}",
-            f"check out the version of {source}, and run `swarmctl deploy --name {target}`",
+            f"check out the version of {source}, and run `{await _format_deploy_command(context, target)}`",
             app=source,
             names=sorted(names),
         )
     return list(records.values())
+
+
+def _share_process(
+    one: BuildRecord, specs: Sequence[ServiceSpec], other: BuildRecord, other_specs: Sequence[ServiceSpec]
+) -> bool:
+    """Return whether the images of two applications run the same process type."""
+
+    def list_types(record: BuildRecord, owners: Sequence[ServiceSpec]) -> set[str]:
+        return {x.annotations.name.removeprefix(get_spec_stack(x)) for x in group_by_build(owners)[record.digest]}
+
+    return not list_types(one, specs).isdisjoint(list_types(other, other_specs))
+
+
+async def _format_deploy_command(context: Context, app: str) -> str:
+    """A local build doesn't receive the variables that operators set."""
+    stored = await fetch_variables(context.client, app)
+    needs_cluster = stored.by_operators & stored.environment.keys() or await context.is_operator()
+    return f"swarmctl deploy --name {app}{' --build cluster' if needs_cluster else ''}"
 
 
 def _is_unknown(records: Mapping[str, BuildRecord], digest: str) -> bool:
@@ -132,7 +173,7 @@ async def describe_rebuild(context: Context, app: str) -> str:
     """Return the step that builds an application again, in the way that it was last deployed."""
     if (await call_method(context.client, LIST_FOLLOWS, ListFollowsRequest(stack=app))).follows:
         return f"run `swarmctl git retry {app}`"
-    deploy = f"run `swarmctl deploy --name {app}` in its directory"
+    deploy = f"run `{await _format_deploy_command(context, app)}` in its directory"
     with suppress(NotFound):
         current = find_current_release(await context.client.releases.list(app))
         if current and (plan := (await context.client.releases.get(app, current.number)).plan) and plan.commit_path:

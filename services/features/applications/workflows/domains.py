@@ -160,7 +160,10 @@ async def _change_domains(
             values[name], entries = value, {name: value, **derivation.to_entry(name)}
             changes |= entries
             unapproved += entries if has_unapproved_domain or name in variables.unapproved else ()
-    if values and not will_rebuild and (stale := await list_changed_build_inputs(context, app, values)):
+    derived = {
+        name: values.get(name, variables.values[name]) for name in derivations
+    }  # An earlier rebuild may have failed.
+    if derived and not will_rebuild and (stale := await list_changed_build_inputs(context, app, derived)):
         raise NeedsRebuild(
             f"nothing was changed, because {app} needs a new build for {', '.join(stale)}, which follows its domains",
             "run `swarmctl app domain` in its repository, or in its directory right after you deploy it",

@@ -16,6 +16,7 @@ from swarmbus.features.applications.workflows.build_inputs import check_build_in
 from swarmbus.features.releases.records import ReleaseState, ReleaseStep, find_current_release
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.deploying.variable_changes import (
+    Planned,
     can_release,
     check_planned,
     predict_release,
@@ -91,17 +92,10 @@ async def _change_variables(deployment: Deployment, app: str, changes: Changes, 
     processes = await list_app_processes(context, app)
     if not processes:
         await _check_name_is_app(context, app)
-    is_admin = await context.is_admin()
-    admin_only = await fetch_admin_only(context, [each.spec for each in processes])
-    stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
     old = await fetch_variables(context.client, app)
     if expected is not None and old != expected:
         raise make_outdated_error(app)
-    new = apply_changes(old, stored)
-    planned = [(process, add_variables(process.spec, new, admin_only)) for process in processes]
-    _check_count(old, new)
-    if processes:
-        await check_planned(context, app, planned)
+    stored, planned = await _plan_changes(context, app, processes, old, changes)
     _report_changes(context, app, old, changes)
     if processes and not _is_deferred(context, changes, processes) and await can_release(context, app, planned):
         await release_changes(deployment, app, _format_source(changes), old, stored, planned)
@@ -115,6 +109,29 @@ async def _change_variables(deployment: Deployment, app: str, changes: Changes, 
     if not processes:
         note(f"{app} is not deployed yet; its first deployment will use these variables")
     return False
+
+
+async def stage_changes(context: Context, app: str, changes: Changes) -> AppVariables:
+    """Store changes without updating a process, and return the previous variables."""
+    check_variables(changes)
+    old = await fetch_variables(context.client, app)
+    stored, _ = await _plan_changes(context, app, await list_app_processes(context, app), old, changes)
+    await store_changes(context.client, app, stored)
+    return old
+
+
+async def _plan_changes(
+    context: Context, app: str, processes: Sequence[Service], old: AppVariables, changes: Changes
+) -> tuple[VariableChanges, Planned]:
+    """Return what to store, and the processes' new specs. Raises the error with which those would be rejected."""
+    stored = VariableChanges(values=dict(changes), unapproved=() if await context.is_admin() else tuple(changes))
+    new = apply_changes(old, stored)
+    _check_count(old, new)
+    admin_only = await fetch_admin_only(context, [process.spec for process in processes])
+    planned = [(process, add_variables(process.spec, new, admin_only)) for process in processes]
+    if processes:
+        await check_planned(context, app, planned)
+    return stored, planned
 
 
 def _check_count(old: AppVariables, new: AppVariables) -> None:

@@ -399,6 +399,7 @@ class Deployment:
         if started is None:
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
         else:
+            self.number = started.number
             await save_builds(context, plan.stack, builds)
             await self._follow(started, plan)
         context.output.on_interrupt = ""
