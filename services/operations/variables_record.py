@@ -6,8 +6,9 @@ code, so an operator could otherwise control the process by setting one before a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -44,6 +45,7 @@ if TYPE_CHECKING:  # The leader imports this module, and parses no stack files.
     from swarmbus.spec.stack.file import StackFile
 
 WRITE_ATTEMPTS_MAX: Final = 10
+_PENDING: Final = ContextVar[tuple[str, VariableChanges | None]]("pending_changes", default=("", None))
 
 
 class AppVariables(RecordEntries, frozen=True, kw_only=True):
@@ -133,7 +135,20 @@ async def store_changes(client: Client, app: str, changes: VariableChanges) -> N
 
 async def fetch_variables(client: Client, app: str) -> AppVariables:
     """Return an application's variables. For a viewer, each value is a placeholder."""
-    return _parse_newest_record(await _list_records(client, app))
+    stored = _parse_newest_record(await _list_records(client, app))
+    return stored if (changes := get_pending_changes(app)) is None else apply_changes(stored, changes)
+
+
+@contextmanager
+def with_pending_changes(app: str, changes: VariableChanges | None) -> Iterator[None]:
+    """Make this task read an application's variables with changes that its deployment stores only if it succeeds."""
+    with _PENDING.set((app, changes)):
+        yield
+
+
+def get_pending_changes(app: str) -> VariableChanges | None:
+    owner, changes = _PENDING.get()
+    return changes if owner == app else None
 
 
 async def update_variables(

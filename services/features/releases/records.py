@@ -176,7 +176,7 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     previous_variables: VariableChanges | None = None
     """If the release keeps the code, the changes that restore the variables record. They are empty if it keeps that too."""
     variables: VariableChanges | None = None
-    """The changes to the variables record that the release stores before its first step."""
+    """The changes to the variables record. A partial release stores them first, and any other only if it succeeds."""
     undoes: tuple[int, ...] = ()
     """For a rollback that keeps the code, the numbers of the partial releases that it undoes."""
     timeout_s: float | None = None

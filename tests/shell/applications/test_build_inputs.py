@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
 import io
 import json
 import re
@@ -29,6 +31,7 @@ from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild
 from swarmbus.features.releases.build_records import BuildRecord, BuildVariables
 from swarmbus.features.releases.client import Releases
+from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.planning import build as planning
 from swarmbus.features.releases.workflows.rollout import rollout
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, get_hints
@@ -266,8 +269,41 @@ def test_rebuild_that_fails_before_it_changes_process_stores_nothing(
         await site.deploy()
         monkeypatch.setattr(rollout, "apply_service_step", AsyncMock(side_effect=FailedPrecondition("rejected")))
         with pytest.raises(FailedPrecondition, match="rejected"):
-            await swarmctl(site.blog, "set blog VITE_API=1 --detach")
+            await swarmctl(site.blog, "set blog VITE_API=1")
         assert not (await fetch_variables(site.blog.client, "blog")).values
+
+    with_site(test)
+
+
+@pytest.mark.parametrize("other", ["A=1", "VITE_B=1"])
+def test_rebuild_stores_nothing_early_and_follows_command_that_gets_ahead(
+    with_site: Test, monkeypatch: pytest.MonkeyPatch, other: str
+) -> None:
+    build = Deployment._build
+
+    async def test(site: Site) -> None:
+        async def get_overtaken(*arguments: Any) -> Any:
+            built = await build(*arguments)
+            monkeypatch.setattr(Deployment, "_build", build)
+            await asyncio.create_task(swarmctl(site.blog, f"set blog {other}"), context=contextvars.Context())
+            assert site.blog.spec("web").task.container.env == (other,)
+            return built
+
+        await site.deploy()
+        monkeypatch.setattr(Deployment, "_build", get_overtaken)
+        await swarmctl(site.blog, "set blog VITE_API=2")
+        assert site.read() == "v1 2"
+        assert (await swarmctl(site.blog, "ls blog")).split() == sorted((other, "VITE_API=2"))
+
+    with_site(test)
+
+
+def test_list_names_variable_that_build_lacks(with_site: Test) -> None:
+    async def test(site: Site) -> None:
+        await site.deploy()
+        await swarmctl(site.blog, "set --stage blog VITE_API=1")
+        await swarmctl(site.blog, "set blog A=1")
+        assert "lacks the current VITE_API" in await swarmctl(site.blog, "ls blog")
 
     with_site(test)
 
@@ -353,7 +389,7 @@ def test_promotion_with_same_inputs_carries_record(with_site: Test, monkeypatch:
         monkeypatch.chdir("..")
         await swarmctl(site.blog, "promote staging blog")
         assert site.read() == f"v2 {OLD}"
-        with acting_as("ana"), pytest.raises(NeedsRebuild):
+        with pytest.raises(NeedsRebuild):
             await swarmctl(site.blog, f"set blog SITE={NEW}")
 
     with_site(test)

@@ -293,6 +293,25 @@ def test_rollback_keeps_variables_that_failed_release_left_stored(run):
     run(test)
 
 
+@pytest.mark.parametrize("variables", [{}, {"A": "{{1}}"}])
+def test_rollback_skips_failed_code_that_was_restarted(run, variables):
+    async def test(blog: Blog):
+        await blog.deploy(render_app("v1"))
+        await fail(blog, render_app("v2"), failure_action="pause")
+        deployment = create_deployment(blog, rolls_back=False)
+        deployment.options = replace(deployment.options, watch_s=LONG_S)
+        change = change_variables(deployment, "blog", variables) if variables else restart_app(deployment, "blog")
+        changing = asyncio.create_task(change)
+        await eventually(lambda: deployment.status.watched_at)
+        await blog.crash("web")
+        await changing
+        environment = blog.spec("web").task.container.env
+        await fail(blog, render_app("v3"), failure_action="rollback")
+        assert (blog.images(), blog.spec("web").task.container.env) == ({"web": "v1"}, environment)
+
+    run(test)
+
+
 def test_rollback_skips_leftover_version_that_responds_with_same_error(run, monkeypatch):
     async def test(blog: Blog):
         async def respond(*_):

@@ -33,7 +33,11 @@ from swarmbus.features.applications.workflows.app_lookup import (
     find_directory_app,
     list_processes_by_app,
 )
-from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild, describe_rebuild
+from swarmbus.features.applications.workflows.build_inputs import (
+    NeedsRebuild,
+    describe_rebuild,
+    list_changed_build_inputs,
+)
 from swarmbus.features.releases.cli.deploy_command import create_deployment
 from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
@@ -204,11 +208,15 @@ async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
             context.output.print_line(format_env_entry(name, value))
         for line in attached:  # As comments, these lines keep the output valid for --env-file.
             context.output.print_line(replace_control_chars(f"# {line}"))
-    if REDACTED_VALUE not in values.values() and (
-        outdated := environment.find_outdated_processes(processes, AppVariables(values=values))
-    ):
+    if REDACTED_VALUE in values.values() or await context.get_role() is UserRole.VIEWER:
+        return
+    if outdated := environment.find_outdated_processes(processes, AppVariables(values=values)):
         names = ", ".join(each.name for each in outdated)
         context.output.print_to_stderr(f"warning: these processes have other variables until the next deploy: {names}")
+    elif stale := await list_changed_build_inputs(context, app, values):
+        context.output.print_to_stderr(
+            f"warning: until the next deploy, the build lacks the current {', '.join(stale)}"
+        )
 
 
 @declare_command(

@@ -4,7 +4,7 @@ Invariants:
 
 - Only deployed code is built. A commit must be in the user's own history, because any operator can name one.
 - A rebuild changes no setting, so it stops if the source's stack file or build arguments differ from those that run.
-- Changed variables stay stored only if the cluster still releases, or has released, the build that has them.
+- Changed variables are stored only by the successful release of the build that has them.
 """
 
 from __future__ import annotations
@@ -23,65 +23,61 @@ from swarmbus.features.applications.core.promotion import with_build
 from swarmbus.features.applications.git.commit_deploy import CommitSource, Pusher, open_commit
 from swarmbus.features.applications.git.repository import GitError, run_git
 from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild, fetch_build_records, group_by_build
-from swarmbus.features.applications.workflows.environment import stage_changes
+from swarmbus.features.applications.workflows.environment import plan_changes
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import detect_app_origin, is_in_history, is_same_app
 from swarmbus.features.applications.workflows.source.directory_deploy import Checkout, deploy_app, load_app
 from swarmbus.features.releases.build_records import BuildRecord, BuildVariables
 from swarmbus.features.releases.core.commits import find_code_release
-from swarmbus.features.releases.records import PlanAction, ReleaseState
+from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.features.releases.workflows.planning.planner import plan_stack
 from swarmbus.features.releases.workflows.stack.last_applied import file_settable_spec
 from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, get_hints
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, Changes, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.runtime.text_files import reading_only_from
 from swarmbus.operations.admin_only import fetch_admin_only
-from swarmbus.operations.app_processes import list_lasting_processes
 from swarmbus.operations.context import CallbackReporter, Context, fetch_cluster_time
 from swarmbus.operations.stacks import list_app_processes, list_stack_expiries
 from swarmbus.operations.variables_record import (
-    AppVariables,
-    apply_changes,
     fetch_variables,
-    invert_changes,
-    update_variables,
+    with_pending_changes,
 )
 from swarmbus.spec.stack.file import StackFile
 
 
 async def rebuild_app(deployment: Deployment, app: str, needed: NeedsRebuild, changes: Changes) -> None:
     """Deploy the code of ``needed.app`` as ``app``, with these changes. Raises ``needed`` if its source isn't here."""
-    context = deployment.context
-    await deployment.wait_for_turn(app, is_deployment=False)
-    async with _open_source(deployment, app, needed) as checkout:
-        if changes:  # Only this command can restore them.
-            deployment.options = replace(deployment.options, wait=True)
-        images = await _list_images(context, app)
-        old = await stage_changes(context, app, changes)
-        try:
-            await _deploy_source(deployment, app, needed, checkout)
-        except SwarmError as error:
-            if changes and not _has_started(deployment):
-                error.__notes__ = [*getattr(error, "__notes__", ()), *needed.__notes__]
-            raise
-        finally:
-            has_failed = deployment.status.state in {ReleaseState.FAILED, ReleaseState.ROLLED_BACK}
-            if changes and (
-                not _has_started(deployment) or (has_failed and await _list_images(context, app) == images)
-            ):
-                await _restore_variables(context, app, old, changes)
+    context, options = deployment.context, deployment.options
+
+    async def rebuild() -> None:
+        deployment.options = options
+        old, processes = await fetch_variables(context.client, app), await list_app_processes(context, app)
+        pending = (await plan_changes(context, app, processes, old, changes))[0] if changes else None
+        async with _open_source(deployment, app, needed) as checkout:
+            try:
+                with with_pending_changes(app, pending):
+                    await _deploy_source(deployment, app, needed, checkout)
+            except SwarmError as error:
+                if changes and not deployment.number:
+                    error.__notes__ = [*get_hints(error), f"the variables of {app} are unchanged", *needed.__notes__]
+                raise
+
+    await deployment.take_turn(app, rebuild)
+    if changes and deployment.failures:
+        context.output.print_to_stderr(f"the variables of {app} are unchanged")
 
 
 async def rebuild_after(
     deployment: Deployment, app: str, needed: NeedsRebuild, change: Callable[[], Awaitable[object]]
 ) -> None:
     """Release a change, and then build its inputs in. Raises ``needed``, before the change, if the source isn't here."""
+    deployment.options = replace(deployment.options, follows=await deployment.wait_for_turn(app, is_deployment=False))
     async with _open_source(deployment, app, needed) as checkout:
         await change()
         if not deployment.failures:
@@ -97,34 +93,12 @@ async def _deploy_source(deployment: Deployment, app: str, needed: NeedsRebuild,
     await deploy_app(deployment, checkout.directory if checkout else Path(), SetupOffer(), checkout=checkout)
 
 
-async def _list_images(context: Context, app: str) -> set[str]:
-    return {process.spec.task.container.image for process in await list_lasting_processes(context, app)}
-
-
-def _has_started(deployment: Deployment) -> bool:
-    return bool(deployment.number or deployment.status.applied)
-
-
-async def _restore_variables(context: Context, app: str, old: AppVariables, changes: Changes) -> None:
-    """Undo the changes that no other command has replaced since."""
-    is_admin = await context.is_admin()
-
-    def undo(current: AppVariables) -> AppVariables:
-        names = [name for name, value in changes.items() if current.values.get(name) == value]
-        return apply_changes(current, invert_changes(old, names, is_admin=is_admin))
-
-    await update_variables(context.client, app, undo, is_admin=is_admin)
-    context.output.print_to_stderr(f"the variables of {app} are unchanged")
-
-
 @asynccontextmanager
 async def _open_source(deployment: Deployment, app: str, needed: NeedsRebuild) -> AsyncIterator[Checkout | None]:
     """Yield the deployed commit, or None for the current directory. Sets the deployment's options for its build."""
     context, owner, releases = deployment.context, needed.app, deployment.context.client.releases
-    history, processes = await releases.list(app), await list_app_processes(context, owner)
-    deployed = [
-        release for release in (history if owner == app else await releases.list(owner)) if not release.is_partial
-    ]
+    processes = await list_app_processes(context, owner)
+    deployed = [release for release in await releases.list(owner) if not release.is_partial]
     if (current := find_code_release((process.spec for process in processes), deployed)) is None:
         raise needed
     reply = await releases.get(owner, current.origin or current.number)
@@ -133,8 +107,7 @@ async def _open_source(deployment: Deployment, app: str, needed: NeedsRebuild) -
         raise needed
     records = await fetch_build_records(context, app, specs)
     secrets = tuple(sorted({*x.variables.secrets for x in records.values() if x.variables}))
-    latest = history[-1].number if history else 0
-    options = replace(deployment.options, build_secrets=secrets, resolve_image="changed", follows=latest)
+    options = replace(deployment.options, build_secrets=secrets, resolve_image="changed")
     if end := (await list_stack_expiries(context)).get(app):  # Without a TTL, a preview would become permanent.
         options = replace(options, ttl=f"{max(1, round(end.at - await fetch_cluster_time(context)))}s")
     path = reply.plan.commit_path if reply.plan and owner == app else ""

@@ -95,7 +95,7 @@ async def _change_variables(deployment: Deployment, app: str, changes: Changes, 
     old = await fetch_variables(context.client, app)
     if expected is not None and old != expected:
         raise make_outdated_error(app)
-    stored, planned = await _plan_changes(context, app, processes, old, changes)
+    stored, planned = await plan_changes(context, app, processes, old, changes)
     _report_changes(context, app, old, changes)
     if processes and not _is_deferred(context, changes, processes) and await can_release(context, app, planned):
         await release_changes(deployment, app, _format_source(changes), old, stored, planned)
@@ -111,16 +111,15 @@ async def _change_variables(deployment: Deployment, app: str, changes: Changes, 
     return False
 
 
-async def stage_changes(context: Context, app: str, changes: Changes) -> AppVariables:
-    """Store changes without updating a process, and return the previous variables."""
+async def stage_changes(context: Context, app: str, changes: Changes) -> None:
+    """Store changes without updating a process."""
     check_variables(changes)
     old = await fetch_variables(context.client, app)
-    stored, _ = await _plan_changes(context, app, await list_app_processes(context, app), old, changes)
+    stored, _ = await plan_changes(context, app, await list_app_processes(context, app), old, changes)
     await store_changes(context.client, app, stored)
-    return old
 
 
-async def _plan_changes(
+async def plan_changes(
     context: Context, app: str, processes: Sequence[Service], old: AppVariables, changes: Changes
 ) -> tuple[VariableChanges, Planned]:
     """Return what to store, and the processes' new specs. Raises the error with which those would be rejected."""

@@ -9,11 +9,13 @@ from msgspec.structs import replace
 from swarmbus.features.releases.core.rollout.rollback import get_previous_spec, may_have_converted_data, may_roll_back
 from swarmbus.features.releases.core.steps import is_unverified_change
 from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseRecord, ReleaseState, is_same_deployment
+from swarmbus.kit.model.attachment_keys import is_variable_key
 from swarmbus.kit.model.security.registry_logins import get_login, is_same_registry, with_login
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
+from swarmbus.kit.model.workloads.app_variables import get_app_variables, with_variable_templates
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.service_size import with_size_of
 
@@ -42,7 +44,8 @@ def with_verified_targets(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], o
 def _find_verified_spec(
     spec: ServiceSpec, history: Sequence[tuple[ReleaseRecord, ReleasePlan]], operator: User | None
 ) -> ServiceSpec | None:
-    """Undo the unsuccessful deployments that led to a spec, until a successful release has the result."""
+    """Undo the unsuccessful releases that led to a spec, until a successful release has the result."""
+    variables = None
     for record, plan in history:
         step = next((step for step in plan.steps[: record.status.applied] if step.name == spec.annotations.name), None)
         if step is None or step.spec is None or is_unverified_change(plan, step):
@@ -50,11 +53,13 @@ def _find_verified_spec(
         if not is_same_deployment(step.spec, spec):
             continue
         if record.release.state is ReleaseState.SUCCEEDED:
-            return spec
+            return spec if variables is None else with_variable_templates(spec, variables)
         if step.verb is PlanAction.LEAVE:
             continue
-        if plan.previous_variables is not None:  # Its variables stay stored, so no earlier spec matches them.
-            return spec
+        if changed := plan.previous_variables and plan.previous_variables.values:  # These changes stay stored.
+            if not all(map(is_variable_key, changed)):
+                return None
+            variables = get_app_variables(spec) if variables is None else variables
         previous = get_previous_spec(plan, step)
         # Nothing proves that an operator's plan has the real previous spec, which another user's rollback would apply.
         if previous is None or record.author not in (None, operator):

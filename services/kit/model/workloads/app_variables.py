@@ -114,11 +114,16 @@ def without_app_variables(spec: ServiceSpec) -> ServiceSpec:
 
 def with_app_variables(spec: ServiceSpec, variables: Mapping[str, str]) -> ServiceSpec:
     """Return the spec with these variables instead of its earlier ones. The values aren't expanded as templates."""
+    return with_variable_templates(spec, {name: escape_template(value) for name, value in variables.items()})
+
+
+def with_variable_templates(spec: ServiceSpec, templates: Mapping[str, str]) -> ServiceSpec:
+    """Return the spec with the result of ``get_app_variables`` for another."""
     spec = without_app_variables(spec)
-    if not variables:
+    if not templates:
         return spec
-    names = sorted(variables)
-    added = (f"{name}={escape_template(variables[name])}" for name in names)
+    names = sorted(templates)
+    added = (f"{name}={templates[name]}" for name in names)
     labels = {**spec.annotations.labels, VARIABLES_LABEL: " ".join(names)}
     return _with_labels_and_env(spec, labels, (*spec.task.container.env, *added))
 

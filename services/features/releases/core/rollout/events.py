@@ -104,6 +104,10 @@ class Rotate(Struct, frozen=True):
     """Applies the plan's rotations. Produces ``Written``."""
 
 
+class StoreVariables(Struct, frozen=True):
+    """Stores the changes to variables with which a verified deployment was built. Produces ``Written``."""
+
+
 class ApplyBackups(Struct, frozen=True):
     """Creates or updates the plan's backup jobs. Produces ``Written``."""
 
@@ -143,7 +147,9 @@ class Undo(Struct, frozen=True):
     status: ReleaseStatus
 
 
-Request = Observe | Rotate | Apply | Resume | ApplyBackups | Prune | Explain | CheckSettings | Inspect | Undo
+Request = (
+    Observe | Rotate | Apply | StoreVariables | Resume | ApplyBackups | Prune | Explain | CheckSettings | Inspect | Undo
+)
 Action = (
     Save
     | Note

@@ -369,6 +369,9 @@ class ReleaseMachine:
             stack.record_conflict(concurrent_change_error(name))
         has_failed, awaiting = bool(stack.failures or stack.conflict or self._stopped), stack.list_awaiting_promotion()
         if not (has_failed or awaiting):
+            if self._plan.variables and self._plan.previous_variables is None and not phase.has_stored_variables:
+                phase.has_stored_variables = True
+                return events.StoreVariables()
             if phase.removals:
                 self._report_step(step := phase.removals.pop(0))
                 return events.Apply(step, None)

@@ -53,6 +53,7 @@ class CleaningUp(Struct):
 
     removals: list[ReleaseStep]
     """The removals that haven't been requested."""
+    has_stored_variables: bool = False
 
 
 class Deciding(Struct, frozen=True):

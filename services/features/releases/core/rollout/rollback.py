@@ -250,7 +250,7 @@ def describe_restored(plan: ReleasePlan, step: ReleaseStep, service: Service) ->
         restored = "with its previous settings"
     yield Note(f"{service.name} runs {restored} again")
     if step.old is not None and step.old.task.container.image != service.spec.task.container.image:
-        yield Note(f"warning: {service.name} also lost its earlier update, which was not complete; deploy it again")
+        yield Note(f"warning: {service.name} also lost its earlier update, which was never verified")
 
 
 def _has_new_spec(plan: ReleasePlan, step: ReleaseStep, service: Service | None) -> bool:

@@ -84,7 +84,7 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.notices_part import print_deployment_notices
 from swarmbus.operations.reachability import Reachability, find_public_hosts
 from swarmbus.operations.stacks import list_stack_services, record_expiry
-from swarmbus.operations.variables_record import AppVariables, store_changes
+from swarmbus.operations.variables_record import AppVariables, get_pending_changes, store_changes
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
@@ -326,6 +326,7 @@ class Deployment:
             steps=to_release_steps(plan.steps),
             rotated=tuple(f"{each.noun} {each.name}" for each in rotated),
             rotations=rotations,
+            variables=get_pending_changes(file.name),
             rollback_targets=await _find_rollback_targets(context, before, rotated),
             built=tuple(file.builds),
             input_digests=tuple(hash_inputs(file)),

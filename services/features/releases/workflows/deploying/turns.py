@@ -57,6 +57,7 @@ async def wait_for_turn(context: Context, stack: str, timeout_s: float | None, *
             context.output.on_interrupt = "interrupted: no service was changed"
             context.output.print_to_stderr(_describe_wait(blocking, history))
         if timeout_s is not None and context.clock.monotonic() - started_at >= timeout_s:
+            context.output.on_interrupt = ""
             raise DeadlineExceeded(
                 f"release {blocking.number} of {stack} is still in progress, so nothing was changed",
                 hint=f"try again when `swarmctl stack history {stack}` shows its outcome",

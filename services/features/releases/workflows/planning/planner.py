@@ -76,6 +76,7 @@ from swarmbus.operations.variables_record import (
     add_variables,
     check_used_variables,
     fetch_variables,
+    get_pending_changes,
     with_used_variables,
 )
 from swarmbus.spec.differences import find_differences, find_file_differences
@@ -118,7 +119,11 @@ async def read_snapshot(context: Context, file: StackFile) -> ClusterSnapshot:
     services = await list_stack_services(context, file.name)
     payloads, networks = await list_secrets_and_configs(context.client, compared), await fetch_networks_by_name(context)
     has_variables = any(VARIABLES_LABEL in each.spec.annotations.labels for each in payloads)
-    variables = await fetch_variables(context.client, file.name) if has_variables else AppVariables()
+    variables = (
+        await fetch_variables(context.client, file.name)
+        if has_variables or get_pending_changes(file.name)
+        else AppVariables()
+    )
     return ClusterSnapshot(services, payloads, networks, variables, await fetch_admin_only(context, file.services))
 
 

@@ -124,7 +124,11 @@ class Rollout:
                 await apply_rotations(context, plan)
                 return events.Written()
             case events.Apply():
-                if plan.variables is not None and request.step in plan.steps[:1]:
+                if (
+                    plan.variables is not None
+                    and plan.previous_variables is not None
+                    and request.step in plan.steps[:1]
+                ):
                     await store_changes(context.client, plan.stack, plan.variables)
                 service = await apply_service_step(
                     context, request.step, request.current, drops_protections=plan.drops_protections
@@ -132,6 +136,10 @@ class Rollout:
                 if service is not None and request.skips_canary:
                     service = await skip_canary(context.client, service)
                 return events.Written(service)
+            case events.StoreVariables():
+                assert plan.variables is not None, "only a plan with variables requests this"
+                await store_changes(context.client, plan.stack, plan.variables)
+                return events.Written()
             case events.Resume(service=paused):
                 return events.Written(await context.client.services.resume(paused.id, version=paused.meta.version))
             case events.Prune():
