@@ -215,17 +215,13 @@ def test_release_job_waits_for_service_that_its_file_names(kind: str, text: str)
     check(scenario)
 
 
-def test_automatic_rollback_to_unverified_version_is_not_reported_as_recovery() -> None:
+def test_automatic_rollback_skips_version_that_timed_out() -> None:
     async def scenario(user: User) -> None:
         await time_out_with_server_error(user)
         await asyncio.sleep(60)
         output = await user.deploy(ROLLBACK, 1, web=program(PORT, RUN_S=1, EXIT=1, V=3))
-        assert "shop_web is back at the version of release 2, which was never verified" in output
-        assert "release 3 of shop: failed" in output
-        assert "the previous version of shop runs again" not in output
-        await user.run(output.rpartition("run `swarmctl ")[2].partition("`")[0])
+        assert "release 3 of shop: rolled back" in output
         assert await user.cluster.request("GET", "/") == "web:1"
-        assert "release 5 of shop: rolled back" in await user.deploy(ROLLBACK, 1, web=program(PORT, RUN_S=1, EXIT=1))
 
     check(scenario)
 

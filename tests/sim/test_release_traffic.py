@@ -113,6 +113,8 @@ def test_held_task_reports_errors_once_and_has_whole_deadline() -> None:
         async with visit(user) as responses:
             output = await user.deploy(ROLLBACK, web=web(V=2, WARM_S=30, WARM_STATUS=500))
             await start_held_release(user, web(V=3, WARM_S=999, WARM_STATUS=500), "web:3")
+            await user.run(output.partition("cancel this release with `swarmctl ")[2].partition("`")[0])
+            assert user.took_s < 40
             await user.deploy(ROLLBACK, web=web(V=4), release=program(JOB, RUN_S=3))
         assert output.count("the old version keeps serving") == 1
         assert user.took_s < 40

@@ -307,13 +307,16 @@ def test_second_deployment_does_not_stop_running_migration(keys: dict[str, Any])
         await user.wait_for_run("migrate:2")
         await asyncio.sleep(5)
         output = await user.deploy("--timeout 10s", 6, migrate=program(keys, RUN_S=90, V=3))
-        assert "no service was changed, because shop_migrate is still running" in output
+        assert "release 2 of shop is still in progress, so nothing was changed" in output
         await user.deploy(migrate=program(keys, RUN_S=30, V=3))
         assert user.cluster.runs[-4:] == ["migrate:2", "migrate:2=0", "migrate:3", "migrate:3=0"]
         await user.deploy("-d", migrate=program(keys, RUN_S=90, V=4))
         await user.wait_for_run("migrate:4")
         await asyncio.sleep(5)
+        output = await user.deploy("-d --timeout 1s", 6, migrate=program(keys, RUN_S=1, V=5))
+        await user.run(output.partition("to cancel it, run `swarmctl ")[2].partition("`")[0])
         output = await user.deploy("-d --timeout 10s", 6, migrate=program(keys, RUN_S=1, V=5))
+        assert "no service was changed, because shop_migrate is still running" in output
         assert "run `swarmctl service rm shop_migrate`, and deploy again" in output
         await user.run("service rm shop_migrate")
         await user.deploy(migrate=program(keys, RUN_S=1, V=5))

@@ -22,7 +22,8 @@ from swarmbus.kit.messages import stored_operations as messages
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.runner import SAVE_STEP, OperationAttempt, OperationEvent, SaveStepRequest
 from swarmbus.kit.model.actors import split_actor
-from swarmbus.kit.model.ids import ResourceId, derive_object_id
+from swarmbus.kit.model.derived_ids import derive_object_id
+from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.status.transient import is_lasting

@@ -22,8 +22,9 @@ from msgspec.structs import replace
 from swarmbus.features.releases.objects import RELEASE_KIND as RELEASE_KIND
 from swarmbus.kit.errors import Conflict, Problem
 from swarmbus.kit.model.actors import parse_actor_user
+from swarmbus.kit.model.derived_ids import derive_version_id
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.ids import NodeId, ResourceId, SecretId, ServiceId, derive_version_id
+from swarmbus.kit.model.ids import NodeId, ResourceId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Object, Resource
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.security.grants import Grant

@@ -5,7 +5,6 @@ The random bytes come from ``kit.runtime.ids``, or from a seeded source in tests
 
 from __future__ import annotations
 
-import hashlib
 from typing import NewType
 
 NodeId = NewType("NodeId", str)
@@ -47,15 +46,3 @@ def id_from_entropy(entropy: bytes) -> str:
 
 def build_spec_version_id(service: ServiceId, version: int) -> SpecVersionId:
     return SpecVersionId(f"{service}.{version}")
-
-
-def derive_object_id(object_type: str, request_id: str, fresh_id: str) -> str:
-    """Return the ID for a new object. It is derived from the request ID, if any, so that retries are idempotent."""
-    if not request_id:
-        return fresh_id
-    return id_from_entropy(hashlib.sha256(f"{object_type}/{request_id}".encode()).digest()[:ENTROPY_BYTES])
-
-
-def derive_version_id(noun: str, request_id: str, fresh_id: str = "") -> str:
-    """Return the ID of the version that a request to rotate a secret or config creates."""
-    return derive_object_id(f"{noun}/rotate", request_id, fresh_id)

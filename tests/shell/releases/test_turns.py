@@ -256,6 +256,8 @@ def test_rollback_takes_no_spec_from_plan_of_another_operator(run, user, outcome
         with acting_as(user) if user else nullcontext():
             await fail(blog, render(web="v3"), failure_action="rollback")
         assert (await blog.outcomes())[-1] is outcome
+        warnings = (await blog.client.releases.get("blog", 3)).warnings
+        assert any("release 2, which was never verified" in text for text in warnings) == (outcome is FAILED)
 
     run(test)
 

@@ -17,7 +17,8 @@ from swarmbus.kit.bus.rpc import Table as Methods
 from swarmbus.kit.errors import AlreadyExists, Dependents, Details, InvalidArgument, NotFound, Problem
 from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.method import Empty
-from swarmbus.kit.model.ids import ConfigId, SecretId, derive_version_id
+from swarmbus.kit.model.derived_ids import derive_version_id
+from swarmbus.kit.model.ids import ConfigId, SecretId
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 

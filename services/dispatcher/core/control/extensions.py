@@ -13,8 +13,9 @@ from swarmbus.dispatcher.core.base.results import (
     check_version,
 )
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Problem, reject
+from swarmbus.kit.model.derived_ids import derive_object_id
 from swarmbus.kit.model.extensions import LEASES_KIND, OPERATIONS_KIND, ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.ids import ExtensionId, ResourceId, derive_object_id
+from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import Annotations

@@ -16,7 +16,8 @@ from swarmbus.dispatcher.core.base.object_lookup import find_by_id_or_name, form
 from swarmbus.dispatcher.core.base.results import RequestResult, build_removal_result
 from swarmbus.kit.errors import AlreadyExists, Dependents, Details, FailedPrecondition, NotFound, Problem, reject
 from swarmbus.kit.messages.networks import CreateNetworkRequest, RemoveNetworkRequest
-from swarmbus.kit.model.ids import NetworkId, TaskId, derive_object_id
+from swarmbus.kit.model.derived_ids import derive_object_id
+from swarmbus.kit.model.ids import NetworkId, TaskId
 from swarmbus.kit.model.networking.network_rules import OVERLAY, WITHOUT_ENGINE
 from swarmbus.kit.model.networking.subnets import contains_address, find_overlapping_subnets
 from swarmbus.kit.model.objects import Network

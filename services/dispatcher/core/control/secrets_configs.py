@@ -36,7 +36,8 @@ from swarmbus.dispatcher.core.versions.specs import list_unstored_templates
 from swarmbus.kit.errors import Dependents, Details, FailedPrecondition, InvalidArgument, Problem, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.ids import SecretId, derive_object_id, derive_version_id
+from swarmbus.kit.model.derived_ids import derive_object_id, derive_version_id
+from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names

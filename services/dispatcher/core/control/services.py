@@ -63,7 +63,8 @@ from swarmbus.kit.messages.control import (
     UpdateServiceRequest,
 )
 from swarmbus.kit.messages.store import RaftStatus
-from swarmbus.kit.model.ids import ServiceId, derive_object_id
+from swarmbus.kit.model.derived_ids import derive_object_id
+from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_running
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus

@@ -25,7 +25,8 @@ from swarmbus.kit.messages.standalone_containers import (
     DetachContainer,
 )
 from swarmbus.kit.model import specs
-from swarmbus.kit.model.ids import NodeId, ServiceId, derive_object_id
+from swarmbus.kit.model.derived_ids import derive_object_id
+from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.networking.network_drivers import describe_unsupported_nodes, is_overlay
 from swarmbus.kit.model.networking.network_rules import check_task_networks
 from swarmbus.kit.model.objects import JobStatus, Network, NetworkAddresses, Service, Task

@@ -14,8 +14,9 @@ from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.kit import errors
 from swarmbus.kit.messages.stored_operations import CancelOperationRequest, ReportOperationRequest
+from swarmbus.kit.model.derived_ids import derive_object_id
 from swarmbus.kit.model.extensions import OPERATIONS_KIND, ExtensionSpec
-from swarmbus.kit.model.ids import ExtensionId, ResourceId, derive_object_id
+from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource, get_stack_name
 from swarmbus.kit.model.security.stack_ownership import StackObjects, StackOwnership
 from swarmbus.kit.model.security.users import User, UserRole, decode_user, user_resource_name

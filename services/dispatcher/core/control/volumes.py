@@ -18,7 +18,8 @@ from swarmbus.dispatcher.core.base.results import (
     check_version,
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Problem, reject
-from swarmbus.kit.model.ids import VolumeId, derive_object_id
+from swarmbus.kit.model.derived_ids import derive_object_id
+from swarmbus.kit.model.ids import VolumeId
 from swarmbus.kit.model.objects import Volume
 from swarmbus.kit.model.paused_activities import may_have_original_data, with_original_data
 from swarmbus.kit.model.problems import Problems

@@ -14,7 +14,7 @@ from swarmbus.features.databases.core.specs import build_attachment, with_defini
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import APP_ROLE, Database, Engine
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.ids import derive_object_id
+from swarmbus.kit.model.derived_ids import derive_object_id
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.spec_edits import replace_container, replace_labels
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec

@@ -75,7 +75,8 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.actors import split_actor
-from swarmbus.kit.model.ids import ExtensionId, ResourceId, derive_object_id
+from swarmbus.kit.model.derived_ids import derive_object_id
+from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Object, Resource, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.users import User, UserRole

@@ -20,8 +20,9 @@ from swarmbus.features.releases.objects import BUILD_KIND
 from swarmbus.features.releases.records import RELEASE_STACK_LABEL, Release, decode_releases
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.features import load_parts
+from swarmbus.kit.model.derived_ids import derive_object_id
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
-from swarmbus.kit.model.ids import ExtensionId, ResourceId, derive_object_id
+from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations

@@ -30,7 +30,12 @@ def find_blocking_release(history: Sequence[Release], *, is_deployment: bool) ->
     """Return the release that a change waits for. Until one has succeeded, a deployment has no version to protect."""
     if is_deployment and not any(release.state is ReleaseState.SUCCEEDED for release in history):
         return None
-    return next((release for release in reversed(history) if release.state.is_running), None)
+    for release in reversed(history):
+        if release.state.is_running:
+            return release
+        if release.restores:  # An earlier release can still watch its one-time jobs, but changes nothing else.
+            break
+    return None
 
 
 def may_plan_again(history: Sequence[Release], follows: int) -> bool:

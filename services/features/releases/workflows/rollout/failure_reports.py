@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.features.releases.core.rollout.events import SettingsTarget
 from swarmbus.features.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
 from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES, get_deadline
@@ -53,7 +54,9 @@ async def describe_held_task(context: Context, service: Service, failure: PortFa
     report = StartupFailed(f"warning: {service.name}: the new task returns errors, so the old version keeps serving")
     with suppress(SwarmError):
         _add_log_lines(report, service.spec, await _fetch_log_lines(context, failure.task_id), plan.hint_scope)
-    report.add_note("  hint: if it isn't only starting, press Ctrl-C and deploy a fix, which replaces this release")
+    report.add_note(
+        f"  hint: if it isn't only starting, cancel this release with {suggest_rollback(plan.stack, is_app=False)}"
+    )
     return [str(report), *report.__notes__]
 
 
