@@ -282,6 +282,7 @@ async def _upload_application(owner: Owner, name: str, *, replicas: int) -> None
     (directory / "content").write_bytes(owner.rng.randbytes(10_000))
     command = ["sh", "-c", "test -s content && exec sleep 1000000"]
     service = {"x-driver": "process", "build": name, "command": command, "deploy": {"replicas": replicas}}
+    service["isolation"] = "process"  # Confined services have another image store.
     file = owner.write_file(f"{name}.yaml", json.dumps({"services": {"app": service}}).encode())
     await owner.run_valid("stack", "deploy", "--no-environment", "--stable", "1s", "-c", file, name)
 

@@ -169,7 +169,7 @@ def push_quickly(shop: Shop) -> None:
 
 def add_webhook_and_roll_back(shop: Shop) -> None:
     shop.admin.secrets.create(SecretSpec(annotations=Annotations(name=f"{HOOKS}.tls"), data=web_certificate(HOOKS)))
-    shop.run("stack rollback --stable=0s shop")
+    shop.run(f"stack rollback --stable=0s --to {shop.admin.releases.list('shop')[-2].number} shop")
     page, count = shop.nodes.get(8080), len(shop.admin.releases.list("shop"))
     shop.replace_follower(f"git follow shop {shop.url} --webhook {HOOKS}")
     assert (shop.list_follows()[0].state, len(shop.admin.releases.list("shop"))) == ("replaced", count)

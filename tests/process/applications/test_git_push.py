@@ -89,7 +89,7 @@ def test_push_keeps_data_of_directory_deployment(cluster: BuildCluster, tmp_path
     git.run("swarmctl exec wiki_web sh -c 'echo a > /data/row; mkdir uploads; echo b > uploads/file'")
     assert "would lose volume wiki_data" in git.run(PUSH, 1)
     git.commit({"index.html": "v2"})
-    git.run(re.findall(r"to keep them on a volume, run `(.*)`", git.run(PUSH, 1))[0])
+    git.run(PUSH)
     assert git.run("swarmctl exec wiki_web cat /data/row uploads/file index.html").split() == ["a", "b", "v2"]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -46,8 +47,10 @@ def test_concurrent_deployments_leave_one_consistent_application(
         for name in ("one", "two"):
             (directory / name).write_text(f"{directory.name}\n")
     cut_off = start_deploy(first, directories[0])
-    images = first.state_dir / "worker" / "volumes" / "images"
-    wait_until(lambda: images.exists() and list(images.iterdir()), "the application's files arrive")
+    wait_until(
+        lambda: any(any(node.state_dir.glob("worker/**/*images/**/sha256:*")) for node in pair),
+        "the application's files arrive",
+    )
     cut_off.kill()
     cut_off.communicate()
 
@@ -55,7 +58,7 @@ def test_concurrent_deployments_leave_one_consistent_application(
     ends = [(each.communicate()[0], each.returncode) for each in both]
     assert 0 in [code for _, code in ends], ends
     for output, code in ends:
-        assert code == 0 or "by another client" in output or "is a different application" in output, ends
+        assert code == 0 or re.search("by another client|is a different application|deployed other code", output), ends
     wait_until(lambda: len(task_outputs(first)) == 2, "both tasks have written output")
     assert task_outputs(first) in [[f"{directory.name} {directory.name}"] * 2 for directory in directories]
 

@@ -87,7 +87,7 @@ def test_deployment_fails_when_concurrent_deployment_overwrites_its_service(
     others = ["2000"]
 
     def deploy_another(event: ProgressEvent) -> None:
-        if "race_web:" in event.message and others:
+        if event.message.startswith("race_web:") and others:
             with node.client() as other:
                 deploy(other, "race", f"web: {{{SLEEP}}}", environment={"TIME": others.pop()})
 
