@@ -18,6 +18,7 @@ from swarmbus.agent.shell.staged_copies import LIFETIME_S, remove_unused_copies
 from swarmbus.features.volume_backups.programs import staging
 from swarmbus.features.volume_backups.programs.staging import locate_staging, open_staged_copy
 from swarmbus.features.volume_backups.programs.staging_rounds import StagingRounds
+from swarmbus.features.volume_backups.programs.volume_scans import find_entry
 from tests.support.hosts import small_disk
 from tests.support.oracles import file_trees
 from tests.support.oracles.invariant_writers import UNPAUSED_KINDS, check_copy, run_writer
@@ -57,6 +58,24 @@ for at in itertools.count():
                 if StagingRounds(staged).run_unpaused():
                     queue, log = ((staged.directory / each).read_bytes() for each in ("queue", "log"))
                     assert queue.count(b"D") <= len(log)
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_write_just_before_file_is_read_is_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_linked) -> None:
+    (volume := tmp_path / "data").mkdir()
+    (volume / "queue").write_bytes(b"P")
+    os.utime(volume / "queue", (0, 0))
+
+    def write_and_decide(_, entry) -> bool:
+        (volume / "queue").write_bytes(b"D")
+        return is_linked
+
+    with open_staged_copy(volume, locate_staging(volume, tmp_path)) as staged:
+        StagingRounds(staged)
+        staged.copy("queue", None, staging.Limits(0))
+        entry = find_entry(volume, "queue")
+        monkeypatch.setattr(staging.StagedCopy, "_is_cold", write_and_decide)
+        assert not staged.copy("queue", entry, staging.Limits(time.time_ns()))
 
 
 def test_copy_stops_when_others_have_used_the_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -253,9 +253,12 @@ class StagedCopy:
             self._remove(path)
         if status.st_nlink > 1 and is_unchanged and self._link_to_twin(path, entry):
             return True
-        if self._is_cold(entry) and self._link_to_original(path, source):
+        is_linked = self._is_cold(entry) and self._link_to_original(path, source)
+        # Adding or removing a link to the original updates only its change time. Any other difference is a write.
+        expected = to_entry(os.fstat(source))
+        is_unchanged = is_unchanged and expected._replace(changed_ns=entry.changed_ns) == entry
+        if is_linked:
             return is_unchanged
-        expected = to_entry(os.fstat(source))  # Removing a link to the original has changed its change time.
         self.index.entries[path] = entry._replace(changed_ns=0)
         is_extended = self._copy_content(entry, source, target, limits, may_clone=not may_grow)
         current = to_entry(os.fstat(source))
