@@ -176,8 +176,10 @@ def test_server_survives_kills_and_applies_new_password(server: DatabaseServer) 
         int(server.query("select pid from pg_stat_activity where backend_type = 'walwriter'", **ARCHIVER)),
         signal.SIGKILL,
     )
+    # Until then, the server stops all of its backends, which can include the one that answers the check.
+    wait_until(lambda: "reinitializing" in server.log, "the start of the recovery")
     assert server.is_healthy()
-    wait_until(lambda: "reinitializing" in server.log and server.connect("select 1").returncode == 0, "the recovery")
+    wait_until(lambda: server.connect("select 1").returncode == 0, "the recovery")
     wait_until(
         lambda: len(server.status.facts.get(CRASHES_FACT, "").split()) == 1, "the report of the crash", timeout_s=30
     )
