@@ -176,7 +176,7 @@ def test_server_survives_kills_and_applies_new_password(server: DatabaseServer) 
         int(server.query("select pid from pg_stat_activity where backend_type = 'walwriter'", **ARCHIVER)),
         signal.SIGKILL,
     )
-    # Until then, the server stops all of its backends, which can include the one that answers the check.
+    # Before its recovery, the server stops all of its backends, which can include the one that responds to the check.
     wait_until(lambda: "reinitializing" in server.log, "the start of the recovery")
     assert server.is_healthy()
     wait_until(lambda: server.connect("select 1").returncode == 0, "the recovery")
