@@ -165,6 +165,18 @@ def test_newer_push_keeps_its_build_when_older_one_gets_ahead(cluster: BuildClus
     assert "race_worker" not in git.run("swarmctl service ls")
 
 
+@pytest.mark.parametrize(("app", "last_step"), [("saver", "echo row > rows"), ("idler", "true")])
+def test_removal_keeps_variables_only_if_process_writes_file_as_it_stops(
+    cluster: BuildCluster, tmp_path: Path, app: str, last_step: str
+) -> None:
+    git = create_repository(cluster, tmp_path, app)
+    script = f"trap '{last_step}; exit' TERM; while true; do sleep 0.1; done"
+    git.commit({"Procfile": "worker: exec sh run.sh\n", "run.sh": script})
+    git.run(f"swarmctl env set {app} KEY=secret && {PUSH} -o stable=1s")
+    assert ("variables are retained" in git.run(f"swarmctl stack rm {app}")) == (app == "saver")
+    assert ("KEY=secret" in git.run(f"swarmctl env ls {app} || true")) == (app == "saver")
+
+
 def test_interrupted_push_leaves_release_running(cluster: BuildCluster, tmp_path: Path) -> None:
     git = create_repository(cluster, tmp_path, "slow")
     git.commit({"stack.yaml": "services: {web: {x-driver: process, command: sleep 1000}}"})

@@ -33,8 +33,8 @@ from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_ser
 from swarmbus.features.releases.cli.build_flags import add_build_flags, with_build_flags
 from swarmbus.features.releases.cli.history import add_history_arguments, show_stack_history
 from swarmbus.features.releases.workflows.deploying.retained_variables import (
+    finish_removal,
     prepare_removal,
-    retain_variables,
 )
 from swarmbus.features.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.features.releases.workflows.planning.retained import list_retained_objects
@@ -446,7 +446,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     else:
         await _report_remaining_volumes(context, services, keepers)
     if keeps_variables and not outcome:
-        await retain_variables(context, stack, services)
+        await finish_removal(context, stack, services, has_retained=has_retained)
     if retained:
         context.output.print_to_stderr(describe_retained_objects(stack, retained))
     return outcome or others_outcome

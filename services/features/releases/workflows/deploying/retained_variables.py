@@ -4,16 +4,20 @@ Invariants:
 
 - A key that exists only in the services is stored before they are removed.
 - Only a ``stack rm`` that finds no data removes the record. If the user can't list the data, it counts as present.
+- A process can write its first file as it stops, so the absence of data counts only once its tasks have exited.
 - A variable stays unapproved, and a key from a spec that an operator could edit becomes unapproved.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
+from swarmbus.features.releases.workflows.rollout.cleanup import remove_stack_resource
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config, Service
@@ -22,6 +26,7 @@ from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ConfigSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.app_variables import (
     VariableChanges,
@@ -35,13 +40,15 @@ from swarmbus.operations.variables_record import AppVariables, apply_changes, fe
 
 DATA_LABEL: Final = "swarmctl.data"
 """The label of a retained record. It lists the starts of the names of the volumes that the removed services had."""
+_EXIT_TIMEOUT_S: Final = 90.0
+_EXIT_POLL_S: Final = 0.25
 _ELSEWHERE: Final = "/"
 """Stands for data whose removal the cluster can't detect, such as a host directory."""
 _DATABASE_URL: Final = re.compile(r"(?:postgres|mysql|mariadb|mongodb|redis)[\w+]*://")
 
 
 async def prepare_removal(context: Context, app: str, services: Sequence[Service], *, has_retained: bool) -> bool:
-    """Return whether the variables must outlive the services. If so, store the services' generated secrets too."""
+    """Return whether the variables may have to outlive the services. If so, store the services' generated secrets too."""
     try:
         stored = await fetch_variables(context.client, app)
     except FailedPrecondition:  # The record is invalid, so the command must be able to remove it.
@@ -51,7 +58,8 @@ async def prepare_removal(context: Context, app: str, services: Sequence[Service
     generated = {x: value for x, value in collect_generated_secrets(sources).items() if x not in stored.values}
     if not (generated or _without_attachments(stored).values):
         return False
-    if not (has_retained or any(_list_data(services, stored)) or await _has_unused_data(context, app)):
+    may_write = any(get_app_directory(service.spec.task) for service in services)
+    if not (has_retained or may_write or await _has_data(context, app, services, stored)):
         return False
     is_admin, admin_only = await context.is_admin(), await fetch_admin_only(context, sources)
     is_trusted = all(admin_only.describe(each, is_current=True) for each in sources)
@@ -88,9 +96,9 @@ async def _find_record(context: Context, app: str) -> tuple[Config | None, list[
     return record, [] if record is None else record.spec.annotations.labels.get(DATA_LABEL, "").split()
 
 
-async def _has_unused_data(context: Context, app: str) -> bool:
+async def _has_data(context: Context, app: str, services: Sequence[Service], stored: AppVariables) -> bool:
     _, known = await _find_record(context, app)
-    if _ELSEWHERE in known:
+    if _ELSEWHERE in known or any(_list_data(services, stored)):
         return True
     with suppress(PermissionDenied):
         volumes = await list_local_volumes(context.client)
@@ -103,7 +111,30 @@ def _without_attachments(stored: AppVariables) -> AppVariables:
     return apply_changes(stored, VariableChanges(values=dict.fromkeys(entries)))
 
 
-async def retain_variables(context: Context, app: str, services: Sequence[Service]) -> None:
+async def finish_removal(context: Context, app: str, services: Sequence[Service], *, has_retained: bool) -> None:
+    """Retain the variables of removed services if those have left data, and otherwise remove them."""
+    stored = await fetch_variables(context.client, app)
+    has_data = partial(_has_data, context, app, services, stored)
+    if has_retained or await has_data() or not await _wait_for_exits(context, services) or await has_data():
+        await _retain_variables(context, app, services)
+    elif record := (await _find_record(context, app))[0]:
+        await remove_stack_resource(context, "config", record.name)
+
+
+async def _wait_for_exits(context: Context, services: Sequence[Service]) -> bool:
+    """Return whether the tasks with an application directory have exited. A node reports their data before that."""
+    writers = Filters(service_ids=tuple(service.id for service in services if get_app_directory(service.spec.task)))
+    deadline = context.clock.monotonic() + _EXIT_TIMEOUT_S
+    while writers.service_ids and any(
+        not task.status.state.terminal for task in await context.client.tasks.list(writers)
+    ):
+        if context.clock.monotonic() >= deadline:
+            return False
+        await asyncio.sleep(_EXIT_POLL_S)
+    return True
+
+
+async def _retain_variables(context: Context, app: str, services: Sequence[Service]) -> None:
     """Record the data of the removed services, and report the variables. Detach the databases, to allow ``db rm``."""
     note, is_admin = context.output.print_to_stderr, await context.is_admin()
     try:
