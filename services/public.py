@@ -72,11 +72,11 @@ if TYPE_CHECKING:
         switch_over_database,
     )
     from swarmbus.features.databases.workflows.status import DatabaseStatus
-    from swarmbus.features.releases.workflows.deploy import DeployChange, DeployFailed, DeployResult, deploy_stack
     from swarmbus.features.volume_backups.workflows.backup import BackupResult, back_up_volume
     from swarmbus.features.volume_backups.workflows.restore import RestoreResult, restore_volume
     from swarmbus.features.volume_moves.workflows.move import MoveResult, move_volume
     from swarmbus.operations.context import ProgressEvent
+    from swarmbus.releases.workflows.deploy import DeployChange, DeployFailed, DeployResult, deploy_stack
 
 __all__ = [
     "AlreadyExists",

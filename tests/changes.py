@@ -50,7 +50,7 @@ TESTS_BY_PREFIX = {
         "tests/process/releases/test_reference_workload.py",
         "tests/process/databases/test_database_workload.py",
     ),
-    ("services/features/releases/",): ("tests/sim/test_ordinary_edits.py",),
+    ("services/releases/",): ("tests/sim/test_ordinary_edits.py",),
 }
 """Files that tests depend on without naming them."""
 _IMPORT = re.compile(r"^\s*(?:from ([\w.]+) import (\([^)]*\)|.*)|import ([\w.]+))", re.MULTILINE)

@@ -172,7 +172,7 @@ def _short_crash_watch(request: pytest.FixtureRequest, monkeypatch: pytest.Monke
     Real and simulated leaders keep the defaults.
     """
     if directory_of(request.path) in {"shell", "property"}:
-        monkeypatch.setattr("swarmbus.features.releases.core.rollout.limits.WATCH_S", 0.1)
-        monkeypatch.setattr("swarmbus.features.releases.core.rollout.limits.DEADLINE_S", 0.0)
+        monkeypatch.setattr("swarmbus.releases.core.rollout.limits.WATCH_S", 0.1)
+        monkeypatch.setattr("swarmbus.releases.core.rollout.limits.DEADLINE_S", 0.0)
         for timeout in "ports.GUESS_TIMEOUT_S", "baseline.BASELINE_TIMEOUT_S":  # A stub agent opens no connection.
-            monkeypatch.setattr(f"swarmbus.features.releases.core.rollout.{timeout}", 0.2)
+            monkeypatch.setattr(f"swarmbus.releases.core.rollout.{timeout}", 0.2)

@@ -13,9 +13,6 @@ from swarmbus.client.loop_thread import LoopThread as LoopThread
 from swarmbus.client.remote_api import RemoteApi
 from swarmbus.client.watch import ObjectChange
 from swarmbus.features.alerts.records import WAIT_S, Alert, AlertFormat
-from swarmbus.features.releases import messages as releases
-from swarmbus.features.releases.build_records import BuildRecord
-from swarmbus.features.releases.records import Release, ReleasePlan
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import (
@@ -25,6 +22,7 @@ from swarmbus.kit.messages import (
     leases,
     metrics_history,
     quotas,
+    releases,
     secrets_configs,
     task_reports,
     volumes,
@@ -55,6 +53,8 @@ from swarmbus.kit.model.objects import (
     Volume,
 )
 from swarmbus.kit.model.quotas import QuotaLimits, QuotaStatus
+from swarmbus.kit.model.releases.build_records import BuildRecord
+from swarmbus.kit.model.releases.records import Release, ReleasePlan
 from swarmbus.kit.model.security.sign_ins import LoginLink, UserSession
 from swarmbus.kit.model.security.stored_logins import RegistryLogin
 from swarmbus.kit.model.security.users import User, UserRole

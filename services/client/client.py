@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from swarmbus.client.operations import Operations
     from swarmbus.client.quotas import Quotas
     from swarmbus.client.registries import Registries
+    from swarmbus.client.releases import Releases
     from swarmbus.client.remote_api import RemoteApi
     from swarmbus.client.secrets_configs import Configs, Secrets
     from swarmbus.client.services import Services
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
     from swarmbus.client.volumes import Volumes
     from swarmbus.client.watch import ObjectChange, Watcher
     from swarmbus.features.alerts.client import Alerts
-    from swarmbus.features.releases.client import Releases
     from swarmbus.kit.messages import diagnosis
     from swarmbus.kit.messages import rebalance as moves
     from swarmbus.kit.messages.logs import LogBatch, LogLine

@@ -56,7 +56,7 @@ DEPLOY = ("stack", "deploy", "-c", "stack.yaml", "--stable", "0s")
 PRELOADED = (
     "tests.support.nodes.swarm",
     "tests.support.third_party.docker_engine",
-    "swarmbus.features.releases.cli.deploy_command",
+    "swarmbus.cli.stack.deploy_command",
     "swarmbus.features.applications.source_builds",
     "swarmbus.features.databases.workflows.stack_plan",
 )

@@ -329,7 +329,7 @@ GUARDS = (
         "shell/releases/test_rollback_permissions.py",
     ),
     _guard(
-        "features/releases/core/rollback_targets.py",
+        "dispatcher/core/releases/rollback_targets.py",
         "a rollback trusts an operator's spec for a protected service",
         ".difference(known.protected)",
         "",

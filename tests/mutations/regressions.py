@@ -180,14 +180,14 @@ REGRESSIONS = (
         "unit/dispatcher/test_canary_analysis.py::test_canary_analysis_is_in_doubt_after_single_burst_of_stable_errors",
     ),
     _regression(
-        "services/features/releases/core/steps.py",
+        "services/kit/model/releases/steps.py",
         "a config's rotation keeps the failed version of a release that is rolled back",
         "is_same_deployment(resolve_secret_and_config_ids(step.spec, ids), spec)",
         "is_same_deployment(step.spec, spec)",
         "shell/releases/test_releases.py::test_config_rotation_does_not_keep_failed_version",
     ),
     _regression(
-        "services/features/releases/workflows/rollout/undo.py",
+        "services/releases/workflows/rollout/undo.py",
         "a failed rollback of a stack promotes the canary that it replaced",
         "is_promoted = step.name not in status.had_canary",
         "is_promoted = True",
@@ -244,7 +244,7 @@ REGRESSIONS = (
         "unit/dispatcher/test_cluster_restores.py::test_host_without_its_records_does_not_start_on_moved_copy",
     ),
     _regression(
-        "services/features/releases/workflows/rollout/snapshots.py",
+        "services/releases/workflows/rollout/snapshots.py",
         "a release measures its watch period with the host's clock",
         "context.clock.wall() if RUNS_ON_LEADER.get() else ",
         "",

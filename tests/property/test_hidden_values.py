@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
 from swarmbus.features.applications.workflows.environment import check_variables
-from swarmbus.features.releases.core.editable_file import describe_unreadable
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.releases.core.editable_file import describe_unreadable
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.flags.lists import read_env_file_lines
 from swarmbus.spec.stack.file import parse_stack_files

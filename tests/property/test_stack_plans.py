@@ -18,12 +18,12 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.cli.stack import stack as verbs
 from swarmbus.client.client import Client
-from swarmbus.features.releases.cli import stack as verbs
-from swarmbus.features.releases.workflows.stack.last_applied import compute_fingerprint, get_stored_fingerprint
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.specs import Annotations, NodeSpec, Replicated, is_job
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
+from swarmbus.releases.workflows.stack.last_applied import compute_fingerprint, get_stored_fingerprint
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.support.simulated.simulated_control import SwarmTime, client_of
 

@@ -27,12 +27,12 @@ from swarmbus.cli.framework import runner
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import build_command_parser
 from swarmbus.client.client import Client
-from swarmbus.features.releases.core.rollout import pacing
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.objects import EngineDescription
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.syntax.image_names import CLUSTER_IMAGES_PORT, is_in_builtin_registry, split_image
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
+from swarmbus.releases.core.rollout import pacing
 from tests.reference.cluster import Outcome
 from tests.reference.edits import Year, play_year
 from tests.reference.simulated_images import SimulatedStores, report_low_disks

@@ -10,16 +10,16 @@ from itertools import count
 
 from swarmbus.client.client import Client
 from swarmbus.client.connection import IN_NAME_OF
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep, decode_releases
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import AlreadyExists, ResourceExhausted, Unimplemented
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseStep, decode_releases
 from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, encode_user_resource
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import list_stack_services
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.sim.scaling_workload import with_new_version
 from tests.sim.world import World
 

@@ -325,7 +325,7 @@ def test_second_deployment_does_not_stop_running_migration(keys: dict[str, Any])
 
 
 def test_wait_for_job_that_hangs_has_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmbus.features.releases.core.rollout.limits.LONG_WORK_S", 30.0)
+    monkeypatch.setattr("swarmbus.releases.core.rollout.limits.LONG_WORK_S", 30.0)
 
     async def scenario(user: User) -> None:
         output = await user.deploy("", 6, job=program(JOB))

@@ -9,7 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.releases.records import (
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import (
     PlanAction,
     ReleasePlan,
     ReleaseState,
@@ -17,7 +18,6 @@ from swarmbus.features.releases.records import (
     ReleaseStep,
     decode_releases,
 )
-from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Annotations, Replicated
 from swarmbus.kit.model.stacks import STACK_LABEL
 from tests.sim.run import play

@@ -20,7 +20,7 @@ LANGUAGE = re.compile(
 
 
 def test_releases_name_no_language_or_framework() -> None:
-    files = [path for path in (ROOT / "services/features/releases").rglob("*") if path.suffix in {".py", ".js", ".md"}]
+    files = [path for path in (ROOT / "services/releases").rglob("*") if path.suffix in {".py", ".js", ".md"}]
     assert files
     assert [f"{path.relative_to(ROOT)}: {name}" for path in files for name in LANGUAGE.findall(path.read_text())] == []
 

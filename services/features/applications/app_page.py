@@ -15,13 +15,13 @@ from swarmbus.features.applications.workflows.app_lookup import fetch_app_proces
 from swarmbus.features.applications.workflows.domain_status import list_domains
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import CallbackReporter, Context, ProgressReporter
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.json import BadRequest, JsonObjectReader, read_object_strictly
 from swarmbus.web.shell.background_commands import BackgroundCommands, CommandRequest
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body

@@ -11,15 +11,15 @@ from aiohttp import web
 from swarmbus.features.applications.app_page import AppHandlers
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.environment import check_variables
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, PermissionDenied, SwarmError, get_hints
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.workloads.app_variables import Changes
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.json import BadRequest, JsonObjectReader, read_object_strictly
 from swarmbus.spec.stack.variables import parse_literal_env_file

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from swarmbus.features.applications.core import app_settings, log_hints
 from swarmbus.features.applications.workflows.checks import allowed_hosts, error_pages, settings_check
-from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
+from swarmbus.releases.workflows.rollout.checks_part import ReleaseChecksPart
 
 PART = ReleaseChecksPart(
     has_settings=lambda spec, plan: app_settings.may_run_django(spec, is_built=spec.annotations.name in plan.built),

@@ -7,6 +7,6 @@ from swarmbus.client.api_part import ApiPart
 _NAMES = ("DeployChange", "DeployFailed", "DeployResult", "deploy_stack")
 
 PART = ApiPart(
-    client_attributes={"releases": "swarmbus.features.releases.client:Releases"},
-    public_names={name: f"swarmbus.features.releases.workflows.deploy:{name}" for name in _NAMES},
+    client_attributes={"releases": "swarmbus.client.releases:Releases"},
+    public_names={name: f"swarmbus.releases.workflows.deploy:{name}" for name in _NAMES},
 )

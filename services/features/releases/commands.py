@@ -11,7 +11,7 @@ PART = CommandsPart(
             summary="deploy Compose files, and roll them back",
             section=HelpSection.CLUSTER,
             after="node",
-            module=f"{__package__}.cli.stack",
+            module="swarmbus.cli.stack.stack",
         ),
     )
 )

@@ -14,6 +14,9 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.canary.observation import CanaryCheck, CheckOutcome, CheckResult
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
+from swarmbus.dispatcher.core.releases import control as rules
+from swarmbus.dispatcher.core.releases import stored_builds
+from swarmbus.dispatcher.core.releases.stored_holds import save_status
 from swarmbus.dispatcher.shell.controller_part import ControllerDependencies, ControllerPart
 from swarmbus.dispatcher.shell.requests import describe_caller
 from swarmbus.dispatcher.shell.stored_work import (
@@ -22,15 +25,15 @@ from swarmbus.dispatcher.shell.stored_work import (
     StoredWorkController,
     connect_as_client,
 )
-from swarmbus.features.releases import messages
-from swarmbus.features.releases.core import control as rules
-from swarmbus.features.releases.core import stored_builds
-from swarmbus.features.releases.core.rollout.attempt import ReleaseAttempt, ReleaseAttemptResult
-from swarmbus.features.releases.core.rollout.failures import encode_error
-from swarmbus.features.releases.core.rollout.precedent import find_precedent
-from swarmbus.features.releases.core.stored_holds import save_status
-from swarmbus.features.releases.messages import ReleaseEvent
-from swarmbus.features.releases.records import (
+from swarmbus.kit.bus.api import Context
+from swarmbus.kit.errors import UNKNOWN_FIELD, InvalidArgument, PermissionDenied, SwarmError
+from swarmbus.kit.messages import releases as messages
+from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.messages.releases import ReleaseEvent
+from swarmbus.kit.messages.runner import JobRequest
+from swarmbus.kit.model.ids import ResourceId
+from swarmbus.kit.model.objects import Resource, Service
+from swarmbus.kit.model.releases.records import (
     Release,
     ReleaseError,
     ReleaseRecord,
@@ -39,18 +42,15 @@ from swarmbus.features.releases.records import (
     decode_releases,
     is_active_release,
 )
-from swarmbus.kit.bus.api import Context
-from swarmbus.kit.errors import UNKNOWN_FIELD, InvalidArgument, PermissionDenied, SwarmError
-from swarmbus.kit.messages.method import Empty
-from swarmbus.kit.messages.runner import JobRequest
-from swarmbus.kit.model.ids import ResourceId
-from swarmbus.kit.model.objects import Resource, Service
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner, contain_bug
 from swarmbus.kit.store.replica import ChangeBatch
 from swarmbus.kit.wire.codec import decode
+from swarmbus.releases.core.rollout.attempt import ReleaseAttempt, ReleaseAttemptResult
+from swarmbus.releases.core.rollout.failures import encode_error
+from swarmbus.releases.core.rollout.precedent import find_precedent
 
 CANARY_POLL_S: Final = 1.0
 SUPERSEDED_WAIT_S: Final = 5.0
@@ -97,8 +97,8 @@ class ReleaseController(StoredWorkController[ReleaseEvent]):
                 await self._canary_changed.wait()
 
     async def _check_canary(self, check: CanaryCheck) -> None:
-        from swarmbus.features.releases.core.canary_checks import find_check_plan, list_canary_ports  # noqa: PLC0415
-        from swarmbus.features.releases.workflows.rollout.canary_check import check_canary  # noqa: PLC0415
+        from swarmbus.dispatcher.core.releases.canary_checks import find_check_plan, list_canary_ports  # noqa: PLC0415
+        from swarmbus.releases.workflows.rollout.canary_check import check_canary  # noqa: PLC0415
 
         try:
             plan = find_check_plan(self._state, check.service)
@@ -234,7 +234,7 @@ class ReleaseController(StoredWorkController[ReleaseEvent]):
             earlier = [x for x in rules.list_records(self._state, release.stack) if x.release.number < release.number]
             precedent = find_precedent(record.unpack_plan(), earlier)
             result = await self._runner.run(
-                f"{__package__}.workflows.rollout.job:attempt_release",
+                "swarmbus.releases.workflows.rollout.job:attempt_release",
                 ReleaseAttempt(record=record, precedent=precedent, superseded=tuple(sorted(superseded))),
                 key=release.id,
                 user_key=record.user_key,

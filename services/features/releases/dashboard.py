@@ -15,26 +15,26 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from swarmbus.features.releases.core.changes import list_changes
-from swarmbus.features.releases.core.editable_file import (
-    describe_unreadable,
-    find_defaulted_variables,
-    list_replaced_variables,
-    set_images,
-)
-from swarmbus.features.releases.core.partial_releases import list_setting_targets
-from swarmbus.features.releases.records import Release, ReleaseState, check_is_latest, find_current_release
-from swarmbus.features.releases.workflows.planning import change_text
 from swarmbus.kit.errors import Conflict, FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.changes import list_changes
+from swarmbus.kit.model.releases.partial_releases import list_setting_targets
+from swarmbus.kit.model.releases.records import Release, ReleaseState, check_is_latest, find_current_release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax.image_names import format_image, is_in_builtin_registry
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.releases.core.editable_file import (
+    describe_unreadable,
+    find_defaulted_variables,
+    list_replaced_variables,
+    set_images,
+)
+from swarmbus.releases.workflows.planning import change_text
 from swarmbus.spec.json import BadRequest, Json, read_object_strictly
 from swarmbus.web.shell.commands import validate_name
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body

@@ -5,7 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from swarmbus.dispatcher.core.health.health_part import HealthPart
-from swarmbus.features.releases.core.issues import find_release_issues, find_unsafe_settings_issue, was_job_left_behind
+from swarmbus.dispatcher.core.health.releases import (
+    find_release_issues,
+    find_unsafe_settings_issue,
+    was_job_left_behind,
+)
 
 PART: Final = HealthPart(
     find_service_issues=find_release_issues,

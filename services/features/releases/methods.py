@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.features.releases import messages
+from swarmbus.kit.messages import releases as messages
 from swarmbus.kit.messages.methods_part import FeatureMethod, MethodsPart, StackAccess
 from swarmbus.kit.model.security.users import UserRole
 

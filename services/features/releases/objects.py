@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from swarmbus.kit.model.objects_part import ObjectsPart
 
-RELEASE_KIND: Final = "swarmbus-release"
-BUILD_KIND: Final = "swarmbus-build-record"
-
-PART = ObjectsPart(private_resource_kinds=(RELEASE_KIND, BUILD_KIND))
+PART = ObjectsPart(private_resource_kinds=("swarmbus-release", "swarmbus-build-record"))

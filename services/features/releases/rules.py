@@ -11,11 +11,12 @@ import msgspec
 from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
 from swarmbus.dispatcher.core.permissions.protection import list_operator_scopes, select_covering_scopes
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON_SERVICES
-from swarmbus.features.releases.core.control import stop_restored_release
-from swarmbus.features.releases.core.history import ReleaseHistory
-from swarmbus.features.releases.core.stored_holds import read_holds
-from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX, is_only_verify_change
-from swarmbus.features.releases.records import (
+from swarmbus.dispatcher.core.releases.control import stop_restored_release
+from swarmbus.dispatcher.core.releases.history import ReleaseHistory
+from swarmbus.dispatcher.core.releases.stored_holds import read_holds
+from swarmbus.kit.model.attachments import ATTACHMENTS_LABEL
+from swarmbus.kit.model.objects import Config, Resource, Secret, Service, get_stack_name
+from swarmbus.kit.model.releases.records import (
     RELEASE_STACK_LABEL,
     RELEASE_STATE_LABEL,
     ReleaseState,
@@ -25,8 +26,7 @@ from swarmbus.features.releases.records import (
     is_active_release,
     is_same_deployment,
 )
-from swarmbus.kit.model.attachments import ATTACHMENTS_LABEL
-from swarmbus.kit.model.objects import Config, Resource, Secret, Service, get_stack_name
+from swarmbus.kit.model.releases.verify_settings import VERIFY_LABEL_PREFIX, is_only_verify_change
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
 from swarmbus.kit.state.view import StoreView
 
@@ -82,8 +82,8 @@ def _may_restore_operator_spec(view: StoreView, service: Service) -> bool:
 
 def _get_watch_period(view: StoreView, service: Service) -> float:
     # Most managers never run a canary, so they don't load its checks.
-    from swarmbus.features.releases.core.canary_checks import find_check_plan  # noqa: PLC0415
-    from swarmbus.features.releases.core.rollout.limits import get_watch_period  # noqa: PLC0415
+    from swarmbus.dispatcher.core.releases.canary_checks import find_check_plan  # noqa: PLC0415
+    from swarmbus.releases.core.rollout.limits import get_watch_period  # noqa: PLC0415
 
     return get_watch_period(service.spec, find_check_plan(view, service))
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from swarmbus.features.releases.core import verify_settings
-from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX, VerifySettings, format_verify_settings
+from swarmbus.kit.model.releases import verify_settings
+from swarmbus.kit.model.releases.verify_settings import VERIFY_LABEL_PREFIX, VerifySettings, format_verify_settings
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.spec.stack.scalars import parse_field
 from swarmbus.spec.stack.stack_part import ServiceExtension, StackPart

@@ -10,8 +10,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from swarmbus.features.releases.workflows.deploy import deploy_stack
 from swarmbus.kit.model.states import NodeState
+from swarmbus.releases.workflows.deploy import deploy_stack
 from tests.support.nodes.database_cluster import MARKS, DatabaseCluster, database_cluster
 from tests.support.waiting import wait_until
 

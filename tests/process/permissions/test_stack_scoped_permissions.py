@@ -29,9 +29,6 @@ from swarmbus.features.alerts import messages as alerts
 from swarmbus.features.applications.cluster_builds import messages as builds
 from swarmbus.features.applications.core import follow_messages as follows
 from swarmbus.features.recovery import messages as recovery
-from swarmbus.features.releases import messages as releases
-from swarmbus.features.releases.build_records import BuildRecord
-from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.gateway.core.authorization.stack_permissions import RULES
 from swarmbus.kit.errors import SwarmError
@@ -53,6 +50,7 @@ from swarmbus.kit.messages import (
     quotas,
     rebalance,
     registry_logins,
+    releases,
     routes,
     secrets_configs,
     sign_ins,
@@ -68,6 +66,8 @@ from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.quotas import Quota, QuotaLimits
+from swarmbus.kit.model.releases.build_records import BuildRecord
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.security.secret_fingerprints import compute_fingerprint, with_fingerprint
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import (

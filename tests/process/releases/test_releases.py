@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.features.releases.records import ReleaseState
+from swarmbus.kit.model.releases.records import ReleaseState
 from tests.support.nodes.faulty_cluster import run_receiver
 from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environment
 from tests.support.third_party.docker_engine import SwarmEngine, docker_engine

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.features.releases.records import ReleaseState
+from swarmbus.kit.model.releases.records import ReleaseState
 from tests.process.releases.test_releases import list_versions, wait_for_outcome, write_stack
 from tests.support.nodes.swarm import SWARMCTL, Swarm, SwarmNode, clean_environment
 from tests.support.waiting import scaled, wait_until

@@ -8,23 +8,23 @@ from typing import Any
 import pytest
 
 from swarmbus import deploy_stack
+from swarmbus.dispatcher.core.releases.control import list_records
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import change_settings, restart_app, scale_app
-from swarmbus.features.releases.core.control import list_records
-from swarmbus.features.releases.core.partial_releases import list_setting_targets
-from swarmbus.features.releases.records import RELEASES_MAX, ReleasePlan, ReleaseState
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.attachments import AttachmentRequest
+from swarmbus.kit.model.releases.partial_releases import list_setting_targets
+from swarmbus.kit.model.releases.records import RELEASES_MAX, ReleasePlan, ReleaseState
 from swarmbus.kit.model.workloads.app_domains import is_in_maintenance
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges, get_app_variables
 from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes, format_derived_key
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.shell.releases.test_releases import HOST_ACCESS, LONG_S, QUICK, Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
 from tests.support.waiting import eventually

@@ -9,14 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
+from swarmbus.dispatcher.core.releases.control import list_records
+from swarmbus.dispatcher.core.releases.remedies import find_rollback_command
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import change_settings, scale_app
-from swarmbus.features.releases.core.control import list_records
-from swarmbus.features.releases.core.remedies import find_rollback_command, suggest_rollback
-from swarmbus.features.releases.records import ReleaseState
-from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.model.releases.records import ReleaseState
+from swarmbus.kit.model.releases.remedies import suggest_rollback
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.storage.app_directories import PERSISTENT_PATHS
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, is_in_maintenance
@@ -24,6 +24,7 @@ from swarmbus.kit.model.workloads.persistent_paths import build_mount, list_volu
 from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes
 from swarmbus.operations.scaling import parse_service_size
 from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.spec.stack.file import parse_stack_files
 from tests.shell.applications.test_app_releases import command, deploy, get_ports, process, read_web, set_mode
 from tests.shell.releases.test_releases import LONG_S, Blog, render
@@ -48,7 +49,7 @@ def mount(app: str, *paths: str) -> list[dict[str, str]]:
 
 
 def test_deployment_that_was_not_recorded_is_undone_for_each_service(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmbus.features.releases.workflows.deploying.deployment.PACKED_PLAN_BYTES_MAX", 0)
+    monkeypatch.setattr("swarmbus.releases.workflows.deploying.deployment.PACKED_PLAN_BYTES_MAX", 0)
     first, second = (f"127.0.0.1:4250/blog:v{number}@sha256:{number:064}" for number in (1, 2))
 
     async def test(blog: Blog) -> None:

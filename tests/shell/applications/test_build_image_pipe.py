@@ -20,7 +20,6 @@ from swarmbus.client.task_exec import Exec
 from swarmbus.features.applications.builders.app_image import PackedApplication, pack_files
 from swarmbus.features.applications.cluster_builds.image_pipe import pipe_image
 from swarmbus.features.applications.cluster_builds.messages import StoredImage
-from swarmbus.features.releases.workflows.planning.build import _upload_archive
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, OutputChunk
 from swarmbus.kit.messages.images import StackStore, StoreTask
@@ -29,6 +28,7 @@ from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.images import push
 from swarmbus.operations.images.push import UploadRejected, iter_compressed_chunks
 from swarmbus.operations.packages.build_cache import get_or_build_directory
+from swarmbus.releases.workflows.planning.build import _upload_archive
 from tests.support.running import run_async
 
 SIZE = 200_000

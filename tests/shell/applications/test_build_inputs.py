@@ -23,24 +23,24 @@ from swarmbus import deploy_directory
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.client.releases import Releases
 from swarmbus.features.applications import source_builds
 from swarmbus.features.applications.cli import env
 from swarmbus.features.applications.cli.app import domain, promote
 from swarmbus.features.applications.cli.push import Push
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild
-from swarmbus.features.releases.build_records import BuildRecord, BuildVariables
-from swarmbus.features.releases.client import Releases
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.planning import build as planning
-from swarmbus.features.releases.workflows.rollout import rollout
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, get_hints
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.releases.build_records import BuildRecord, BuildVariables
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.derivations import Derivation
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.stacks import list_stack_expiries
 from swarmbus.operations.variables_record import fetch_variables, store_changes
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.planning import build as planning
+from swarmbus.releases.workflows.rollout import rollout
 from tests.shell.applications import test_app_releases as releases
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
@@ -116,7 +116,7 @@ def with_site(run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Test
 
     monkeypatch.setattr(planning, "_upload_app", upload)
     monkeypatch.setattr(source_builds, "run_where_possible", build_locally)
-    monkeypatch.setattr("swarmbus.features.releases.workflows.stack.options.is_isolated_from_host", lambda: False)
+    monkeypatch.setattr("swarmbus.releases.workflows.stack.options.is_isolated_from_host", lambda: False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.chdir(site.git.directory)
     site.commit("v1")

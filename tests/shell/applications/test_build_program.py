@@ -29,15 +29,15 @@ from swarmbus.features.applications.cli.app import allow_dockerfile
 from swarmbus.features.applications.cluster_builds import client, source_archive
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
-from swarmbus.features.releases.core.build_log import BuildLog
-from swarmbus.features.releases.workflows.planning.build import package_apps
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.messages.exec import OutputChunk
+from swarmbus.kit.model.releases.build_log import BuildLog
 from swarmbus.kit.model.states import LogStream
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
 from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.releases.workflows.planning.build import package_apps
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from tests.shell.applications.test_app_variables import server, store, with_client  # noqa: F401

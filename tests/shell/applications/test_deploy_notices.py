@@ -10,13 +10,13 @@ import pytest
 from swarmbus.features.applications.workflows.source import directory_deploy
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.shell.permissions.test_sensitive_markers import run_manager
 from tests.shell.releases.test_releases import render
 from tests.support.running import run_async
@@ -29,7 +29,7 @@ DATABASE = ServiceSpec(
 
 
 def test_deploy_repeats_warnings_but_not_unchanged_notices(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    module = "swarmbus.features.releases.workflows.deploying.deployment"
+    module = "swarmbus.releases.workflows.deploying.deployment"
     monkeypatch.setattr(f"{module}.print_deployment_notices", advise := AsyncMock())
     (source := tmp_path / "blog").mkdir()
     printed: list[str] = []

@@ -15,12 +15,12 @@ from swarmbus.features.applications.cli import deploy as deploy_command
 from swarmbus.features.applications.core.setup.model import SetupItem, SetupPlan
 from swarmbus.features.applications.detection.needs.model import AppNeeds, VariableNeed, VariableRole
 from swarmbus.features.applications.workflows.source import app_setup
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.releases.workflows.deploying.deployment import Deployment
 from tests.shell.applications.test_app_variables import effective_env, store, with_client
 from tests.support.fakes.control_server import ControlServer, ServedSocket
 

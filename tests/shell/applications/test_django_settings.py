@@ -26,13 +26,13 @@ from swarmbus.features.applications.detection.manifests.model import AppManifest
 from swarmbus.features.applications.detection.needs.detection import detect_needs
 from swarmbus.features.applications.workflows.checks.settings_check import build_probe_command, parse_probe_output
 from swarmbus.features.applications.workflows.source import django_settings
-from swarmbus.features.releases.core.rollout.events import SettingsTarget
-from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress
+from swarmbus.kit.model.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, PortConfig, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.releases.core.rollout.events import SettingsTarget
 from tests.support.inputs.source_apps import write_files
 
 WHEELS = Path(sys.prefix) / "django-wheels"

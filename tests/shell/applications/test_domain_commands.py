@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.cli.app import domain
 from swarmbus.features.applications.workflows import domains
-from swarmbus.features.releases.workflows.previews.hostnames import check_hostnames
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.kit.messages.control import CREATE_SERVICE, CreateServiceRequest
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
@@ -24,6 +23,7 @@ from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.setting_entries import build_domain_changes
 from swarmbus.operations.variables_record import fetch_variables, store_changes
+from swarmbus.releases.workflows.previews.hostnames import check_hostnames
 from swarmbus.spec.stack.file import StackFile
 from tests.shell.applications.test_app_variables import with_client
 from tests.shell.applications.test_deploy_setup import STACK, Capture, deploy, read_stored, server

@@ -13,7 +13,7 @@ import pytest
 from swarmbus import deploy_directory
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.workflows.source import django_settings
-from swarmbus.features.releases.workflows.planning import build
+from swarmbus.releases.workflows.planning import build
 from tests.shell.applications.test_app_variables import server, with_client  # noqa: F401
 from tests.support.inputs.source_apps import write_files
 

@@ -22,13 +22,13 @@ from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.declared_commands import add_declared_commands
 from swarmbus.features.applications.workflows.source.directory_deploy import load_app_directory
 from swarmbus.features.applications.workflows.source.manifest_adoption import MANIFEST_LABEL
-from swarmbus.features.releases.workflows.planning import planner
-from swarmbus.features.releases.workflows.planning.planner import plan_stack
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
 from swarmbus.kit.model.security.generated_secrets import SecretFormat, collect_generated_secrets
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.operations.context import Context
+from swarmbus.releases.workflows.planning import planner
+from swarmbus.releases.workflows.planning.planner import plan_stack
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from tests.shell.applications.test_app_variables import env, server, store, with_client  # noqa: F401

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from swarmbus import deploy_directory
 from swarmbus.client.client import Client
-from swarmbus.features.releases.records import HintScope, ReleaseError, ReleaseStatus
-from swarmbus.features.releases.workflows.deploying.outcome import describe_failed_release
+from swarmbus.kit.model.releases.records import HintScope, ReleaseError, ReleaseStatus
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.workflows.deploying.outcome import describe_failed_release
 from tests.shell.releases.test_releases import QUICK, Blog, render, run
 from tests.unit.applications.test_failed_migrations import STARTED, TRACEBACK
 

@@ -7,11 +7,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.workflows.deploying import retained_variables
 from swarmbus.kit.model.attachments import AttachmentRequest
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
+from swarmbus.releases.workflows.deploying import retained_variables
 from tests.shell.applications.test_app_variables import deploy, server, store, with_client  # noqa: F401
 from tests.shell.permissions.test_redeployment_safety import OWN, deploy_services, process
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from swarmbus.features.applications.core import app_settings
-from swarmbus.features.releases.records import SettingsReport
-from swarmbus.features.releases.workflows.deploy import DeployFailed
-from swarmbus.features.releases.workflows.rollout import http_check, rollout
 from swarmbus.kit.model.port_responses import HttpResult
+from swarmbus.kit.model.releases.records import SettingsReport
+from swarmbus.releases.workflows.deploy import DeployFailed
+from swarmbus.releases.workflows.rollout import http_check, rollout
 from tests.shell.releases.test_releases import Blog, render, run
 
 __all__ = ["run"]

@@ -12,12 +12,12 @@ from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.workflows import attachments
 from swarmbus.features.databases.workflows.lifecycle import new_database
 from swarmbus.features.databases.workflows.stack_plan import plan_deployment, plan_rollback
-from swarmbus.features.releases.records import ReleaseStatus, SettingsReport
-from swarmbus.features.releases.workflows.planning.providers import StackState
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.releases.records import ReleaseStatus, SettingsReport
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkAttachmentConfig, ServiceSpec
 from swarmbus.operations.variables_record import AppVariables
+from swarmbus.releases.workflows.planning.providers import StackState
 from tests.shell.databases.test_database_guards import (
     ADMIN,
     COPY,

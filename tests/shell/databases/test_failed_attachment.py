@@ -11,18 +11,18 @@ import pytest
 
 from swarmbus.features.databases.cli.attach import attach_new_database
 from swarmbus.features.databases.workflows import attachments
-from swarmbus.features.releases.core.rollout.failures import StartupFailed, encode_error
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollout.failure_reports import describe_failure
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
+from swarmbus.releases.core.rollout.failures import StartupFailed, encode_error
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollout.failure_reports import describe_failure
 from tests.unit.applications.test_log_hints import ATTACHED, BARE, REFUSED
 
 
 def test_hints_use_failed_spec_after_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmbus.features.releases.workflows.rollout.failure_reports.is_app_process", lambda _: True)
+    monkeypatch.setattr("swarmbus.releases.workflows.rollout.failure_reports.is_app_process", lambda _: True)
     context = Mock()
     context.client.last_log_lines = AsyncMock(return_value=[REFUSED])
     context.client.tasks.get = AsyncMock(side_effect=NotFound("removed"))

@@ -7,12 +7,12 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.workflows import app_setup
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed, DatabaseSetup
-from swarmbus.features.releases.workflows.planning.providers import StackState
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.variables_record import AppVariables
+from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed, DatabaseSetup
+from swarmbus.releases.workflows.planning.providers import StackState
 from swarmbus.spec.stack.file import StackFile
 from tests.shell.databases.test_database_permissions import CONFINED, Cluster
 

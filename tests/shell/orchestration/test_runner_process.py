@@ -9,16 +9,16 @@ import pytest
 
 from swarmbus.dispatcher.core.base.runner_crashes import CRASHES_MAX
 from swarmbus.dispatcher.shell import runner_jobs
-from swarmbus.features.releases.messages import SAVE_STATUS
-from swarmbus.features.releases.records import ReleaseState
-from swarmbus.features.releases.workflows.rollout.rollout import Rollout
 from swarmbus.kit import errors
+from swarmbus.kit.messages.releases import SAVE_STATUS
 from swarmbus.kit.messages.runner import SAVE_STEP, SaveStepRequest
 from swarmbus.kit.messages.supervise import NodeReport
+from swarmbus.kit.model.releases.records import ReleaseState
 from swarmbus.kit.model.stored_operations import OperationState
 from swarmbus.operations.stored.jobs import RunningJob
 from swarmbus.operations.stored.kinds import STORED_JOURNAL
 from swarmbus.operations.stored.submission import follow_operation
+from swarmbus.releases.workflows.rollout.rollout import Rollout
 from tests.shell.orchestration.test_stored_operations import Work, check
 from tests.shell.releases.test_releases import Blog, acting_as, render, run
 from tests.support.components.dispatching import StubSupervisorLink

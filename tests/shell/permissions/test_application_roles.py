@@ -12,9 +12,9 @@ from swarmbus.features.applications.workflows.domains import add_domains, remove
 from swarmbus.features.applications.workflows.one_off import open_one_off_command
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep
 from swarmbus.kit.model.specs import Annotations, Replicated, SecretSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
 from swarmbus.kit.model.workloads.app_variables import VariableChanges

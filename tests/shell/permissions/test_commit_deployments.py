@@ -22,13 +22,13 @@ from swarmbus.features.applications.git.checkout import check_out
 from swarmbus.features.applications.git.commit_deploy import CommitSource, check_commit, deploy_commit, is_retryable
 from swarmbus.features.applications.git.losses import list_lost_data
 from swarmbus.features.applications.workflows.source.app_source import read_commit
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import AppVariables, store_changes
+from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.spec.stack.file import parse_stack_files
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
 from tests.support.inputs.git_repositories import Repository
@@ -43,9 +43,9 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Repository:
     async def keep_images(*_: object, **__: object) -> tuple[()]:
         return ()
 
-    monkeypatch.setattr("swarmbus.features.releases.workflows.planning.planner.resolve_image_digests", keep_images)
+    monkeypatch.setattr("swarmbus.releases.workflows.planning.planner.resolve_image_digests", keep_images)
     # A follower has its own credential, so it can read files, unlike a node that acts for a user.
-    monkeypatch.setattr("swarmbus.features.releases.workflows.stack.options.is_isolated_from_host", lambda: False)
+    monkeypatch.setattr("swarmbus.releases.workflows.stack.options.is_isolated_from_host", lambda: False)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setenv("TOKEN", SECRET)
     return Repository(tmp_path / "blog", tmp_path / "unused.sock", "blog")

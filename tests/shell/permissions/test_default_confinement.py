@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.applications.workflows.environment import change_variables
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import HeldVolume, LocalVolume
 from swarmbus.kit.model.specs import ServiceSpec
@@ -17,6 +16,7 @@ from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.state.transaction import create
 from swarmbus.operations.confinement import confine_native_processes
 from swarmbus.operations.variables_record import store_changes
+from swarmbus.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.spec.stack.file import StackFile
 from tests.shell.permissions.test_shared_applications import (
     capable_nodes,

@@ -20,12 +20,12 @@ from msgspec.structs import fields, replace
 from swarmbus.dispatcher.core.permissions.dropped_grants import DROPPED_GRANTS
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
 from swarmbus.features.applications.core.follow_messages import RETRY_BRANCH
-from swarmbus.features.releases.messages import REPORT_REJECTION, SAVE_BUILD, START_RELEASE
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import control, sign_ins
 from swarmbus.kit.messages.exec import OPEN, ReadFiles, RunCommand
 from swarmbus.kit.messages.registry import METHODS
+from swarmbus.kit.messages.releases import REPORT_REJECTION, SAVE_BUILD, START_RELEASE
 from swarmbus.kit.messages.stored_operations import CANCEL_OPERATION, START_OPERATION
 from swarmbus.kit.model.objects import (
     Config,

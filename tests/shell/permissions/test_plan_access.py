@@ -12,9 +12,6 @@ from msgspec.structs import replace
 
 from swarmbus import deploy_stack
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.workflows.planning.plan import format_access
-from swarmbus.features.releases.workflows.planning.planner import plan_stack
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentReply, ExposedVolume
 from swarmbus.kit.model.objects import EngineDescription, Extension, HeldVolume, LocalVolume
@@ -27,6 +24,9 @@ from swarmbus.kit.model.workloads.persistent_paths import build_mount
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.admin_only import list_volume_warnings
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.workflows.planning.plan import format_access
+from swarmbus.releases.workflows.planning.planner import plan_stack
+from swarmbus.releases.workflows.stack.options import DeployOptions, load_stack
 from tests.shell.applications.test_app_variables import deploy, with_client
 from tests.shell.applications.test_app_variables import server as server
 from tests.shell.permissions.test_sensitive_markers import run_manager

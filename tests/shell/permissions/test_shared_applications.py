@@ -13,13 +13,10 @@ from swarmbus.dispatcher.core.permissions.exposed_volumes import VolumeExposure
 from swarmbus.features.applications.core.sharing import select_database_objects
 from swarmbus.features.applications.workflows import sharing
 from swarmbus.features.applications.workflows.promotion import promote_app
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep, Sharing
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
 from swarmbus.kit.model.objects import HeldVolume, LocalVolume, Network, Secret, Service
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep, Sharing
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -37,6 +34,9 @@ from swarmbus.kit.state.transaction import create
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.images.push import build_image_store_spec
 from swarmbus.operations.variables_record import fetch_variables, store_changes
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions, load_stack
 from tests.shell.applications.test_app_releases import deploy as deploy_processes
 from tests.shell.applications.test_app_releases import process
 from tests.shell.releases.test_releases import LONG_S, QUICK, Blog, acting_as, render, run
@@ -199,7 +199,7 @@ def test_operator_deployment_is_denied_before_build_when_unshared(
         file = await load_stack(
             create_deployment(blog).context, [(str(tmp_path / "stack.yaml"), text)], DeployOptions(name="blog")
         )
-        monkeypatch.delattr("swarmbus.features.releases.workflows.deploying.deployment.package_apps")
+        monkeypatch.delattr("swarmbus.releases.workflows.deploying.deployment.package_apps")
         with acting_as("ana"), pytest.raises(PermissionDenied, match="swarmctl app share blog"):
             await create_deployment(blog).run(file)
 

@@ -13,15 +13,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from swarmbus.client.connection import ControlConnection
+from swarmbus.client.releases import Releases
+from swarmbus.dispatcher.core.releases import control, stored_builds
 from swarmbus.features.applications.builders import packaging
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.cluster_builds.source_jobs import select_pins
-from swarmbus.features.releases.build_records import PACKED_BYTES_MAX, BuildRecord, pack_build
-from swarmbus.features.releases.client import Releases
-from swarmbus.features.releases.core import control, stored_builds
-from swarmbus.features.releases.core.build_log import LOG_LENGTH_MAX, BuildLog
-from swarmbus.features.releases.objects import BUILD_KIND
-from swarmbus.features.releases.workflows.planning import build as planning
 from swarmbus.kit.errors import (
     UNKNOWN_FIELD,
     FailedPrecondition,
@@ -32,8 +28,11 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.releases.build_log import LOG_LENGTH_MAX, BuildLog
+from swarmbus.kit.model.releases.build_records import BUILD_KIND, PACKED_BYTES_MAX, BuildRecord, pack_build
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import AppVariables
+from swarmbus.releases.workflows.planning import build as planning
 from tests.shell.releases.test_releases import Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
 from tests.support.inputs.source_apps import write_files

@@ -12,14 +12,8 @@ from swarmbus import Client, DeployFailed
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.services import Services
 from swarmbus.dispatcher.core.permissions.protection import Protection
-from swarmbus.features.releases.core import control as releases
-from swarmbus.features.releases.core.history import _are_newer_secrets_trusted
-from swarmbus.features.releases.core.rollout.events import Snapshot
-from swarmbus.features.releases.messages import StartReleaseRequest
-from swarmbus.features.releases.records import ReleasePlan, ReleaseState, ReleaseStatus, decode_releases
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.rollout import OtherReleases, Rollout
-from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
+from swarmbus.dispatcher.core.releases import control as releases
+from swarmbus.dispatcher.core.releases.history import _are_newer_secrets_trusted
 from swarmbus.kit.errors import (
     AlreadyExists,
     Conflict,
@@ -29,9 +23,15 @@ from swarmbus.kit.errors import (
     SwarmError,
     Unavailable,
 )
+from swarmbus.kit.messages.releases import StartReleaseRequest
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseState, ReleaseStatus, decode_releases
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.context import CallbackReporter, Context, ProgressEvent
+from swarmbus.releases.core.rollout.events import Snapshot
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.rollout.rollout import OtherReleases, Rollout
+from swarmbus.releases.workflows.rollout.snapshots import SnapshotReader
 from tests.shell.releases.test_release_outcomes import with_container
 from tests.shell.releases.test_release_rollback_targets import fail_release, publish
 from tests.shell.releases.test_releases import HOST_ACCESS, LONG_S, Blog, acting_as, out_of_turn, render, run

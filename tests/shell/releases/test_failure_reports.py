@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from swarmbus.agent.drivers.local_volumes import build_missing_directory_error
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
-from swarmbus.features.releases.core.rollout.failures import TaskFailure
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
-from swarmbus.features.releases.workflows.rollout.failure_reports import describe_exit, describe_failure
 from swarmbus.kit.messages.control import TaskList, TaskReply
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.objects import Service, Task, TaskStatus, UpdateStatus
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.progress import Stage
+from swarmbus.releases.core.rollout.failures import TaskFailure
+from swarmbus.releases.workflows.rollout.failure_reports import describe_exit, describe_failure
 from tests.unit.applications.test_log_hints import ATTACHED, BARE
 
 

@@ -7,22 +7,22 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.changes import CHANGES_MAX, list_changes, summarize_plan
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.planning.change_text import (
+from swarmbus.kit.errors import Conflict
+from swarmbus.kit.model.releases.changes import CHANGES_MAX, list_changes, summarize_plan
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseStep
+from swarmbus.kit.model.specs import Annotations, ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import VariableChanges
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.planning.change_text import (
     ImageChange,
     find_earlier_release,
     format_image_change,
     summarize_changes,
 )
-from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.kit.errors import Conflict
-from swarmbus.kit.model.specs import Annotations, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
-from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
 from tests.shell.releases.test_stack_rollback import deploy, roll_back
 

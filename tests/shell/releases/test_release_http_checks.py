@@ -12,15 +12,15 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
-from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
-from swarmbus.features.releases.workflows.rollout import http_check, rollout
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.operations import http_requests
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.core.rollout.events import Probe
+from swarmbus.releases.workflows.rollout import http_check, rollout
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
 from tests.shell.releases.test_releases import Blog, render, run
 from tests.support.running import run_async
 

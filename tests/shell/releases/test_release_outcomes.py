@@ -11,21 +11,21 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
+from swarmbus.cli.stack.stack import _remove_stack
 from swarmbus.client.services import Services
 from swarmbus.features.applications.workflows.environment import change_variables
-from swarmbus.features.releases.cli.stack import _remove_stack
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep
 from swarmbus.kit.model.specs import Mount, ServiceSpec
 from swarmbus.kit.model.states import Availability, MountType
 from swarmbus.operations.context import CallbackReporter, ProgressEvent
 from swarmbus.operations.context import Context as WorkflowContext
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.rollout.snapshots import SnapshotReader
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.shell.releases.test_release_rollback_targets import ALLOW, fail_release, publish
 from tests.shell.releases.test_releases import HOST_ACCESS, QUICK, Blog, acting_as, render, run
 from tests.support.waiting import eventually, scaled

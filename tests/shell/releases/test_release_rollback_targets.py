@@ -11,11 +11,11 @@ from msgspec.structs import replace
 
 from swarmbus import DeployFailed, deploy_directory
 from swarmbus.client.services import Services
-from swarmbus.features.releases.records import ReleaseState
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import ReleaseState
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from tests.shell.releases.test_releases import LONG_S, QUICK, Blog, render, run

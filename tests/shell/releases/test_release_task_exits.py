@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import Client, DeployFailed
-from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.records import ReleaseState
-from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.kit.messages import session
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.port_responses import HttpResult
+from swarmbus.kit.model.releases.records import ReleaseState
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.releases.core.rollout.events import Probe
+from swarmbus.releases.workflows.rollout import http_check
 from tests.shell.releases.test_releases import LONG_S, QUICK, Blog, render, run
 from tests.support.waiting import eventually, scaled
 

@@ -14,32 +14,13 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import Client, DeployFailed, deploy_stack
+from swarmbus.cli.stack.deploy_command import CommandDeployment
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.control.backup import plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.sessions.image_copies import ImageCopies
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.applications.workflows.environment import change_variables
-from swarmbus.features.releases.cli.deploy_command import CommandDeployment
-from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.records import (
-    RELEASE_KIND,
-    RELEASES_MAX,
-    PlanAction,
-    ReleaseError,
-    ReleasePlan,
-    ReleaseState,
-    ReleaseStatus,
-    ReleaseStep,
-    decode_releases,
-)
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
-from swarmbus.features.releases.workflows.rollout import http_check, undo
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.rollout import Rollout
-from swarmbus.features.releases.workflows.rollout.snapshots import SnapshotReader
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.kit.errors import (
     Conflict,
     FailedPrecondition,
@@ -58,6 +39,17 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Resource, Task
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import describe_address
+from swarmbus.kit.model.releases.records import (
+    RELEASE_KIND,
+    RELEASES_MAX,
+    PlanAction,
+    ReleaseError,
+    ReleasePlan,
+    ReleaseState,
+    ReleaseStatus,
+    ReleaseStep,
+    decode_releases,
+)
 from swarmbus.kit.model.security.users import User, UserRole, encode_user_resource
 from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -65,6 +57,14 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.state.transaction import build_remove_op, create
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.core.rollout.events import Probe
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.releases.workflows.rollout import http_check, undo
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.rollout.rollout import Rollout
+from swarmbus.releases.workflows.rollout.snapshots import SnapshotReader
+from swarmbus.releases.workflows.stack.options import DeployOptions, load_stack
 from tests.shell.permissions.test_sensitive_markers import Manager, run_manager
 from tests.support.fakes.app_files import skip_release_checks
 from tests.support.virtual_time import run_in_virtual_time
@@ -147,9 +147,7 @@ def acting_as(name: str) -> Iterator[None]:
 @pytest.fixture
 def out_of_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Start releases without waiting, as after a canary that awaits its promotion, or as a 0.5.0 client does."""
-    monkeypatch.setattr(
-        "swarmbus.features.releases.workflows.deploying.turns.find_blocking_release", lambda *_, **__: None
-    )
+    monkeypatch.setattr("swarmbus.releases.workflows.deploying.turns.find_blocking_release", lambda *_, **__: None)
 
 
 @pytest.fixture
@@ -159,7 +157,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[
 
     monkeypatch.setattr(Client, "last_log_lines", read_output)
     skip_release_checks(monkeypatch)
-    monkeypatch.setattr("swarmbus.features.releases.workflows.stack.options._reject_for_user", lambda _: None)
+    monkeypatch.setattr("swarmbus.releases.workflows.stack.options._reject_for_user", lambda _: None)
 
     async def scenario(test: Callable[[Blog], Awaitable[None]]) -> None:
         async with run_manager(tmp_path) as manager:

@@ -14,12 +14,8 @@ from swarmbus.cli.framework import runner
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import build_command_parser
 from swarmbus.client.images import with_image
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollback.rollback_target import deploy_sources
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -27,6 +23,10 @@ from swarmbus.kit.model.states import FailureAction, UpdateState
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.variables_record import fetch_variables, store_changes
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollback.rollback_target import deploy_sources
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.shell.releases.test_releases import Blog, acting_as, render, run
 from tests.support.waiting import eventually
 

@@ -11,8 +11,10 @@ from msgspec.structs import replace
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.permissions.dropped_grants import DROPPED_GRANTS
 from swarmbus.dispatcher.core.permissions.logins import find_lookup_login
-from swarmbus.features.releases.core.plan_validation import BACKUPS_BYTES_MAX, OPERATOR_SPECS_MAX, STEPS_MAX
-from swarmbus.features.releases.records import (
+from swarmbus.dispatcher.core.releases.plan_validation import BACKUPS_BYTES_MAX, OPERATOR_SPECS_MAX, STEPS_MAX
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.releases.records import (
     RELEASE_KIND,
     PlanAction,
     ReleasePlan,
@@ -21,8 +23,6 @@ from swarmbus.features.releases.records import (
     encode_release,
     pack_plan,
 )
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
-from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.security.registry_logins import get_login, get_login_host, with_login
 from swarmbus.kit.model.security.users import KIND, decode_user
 from swarmbus.kit.model.specs import (

@@ -13,13 +13,13 @@ from msgspec.structs import replace
 from swarmbus import Client, deploy_directory, deploy_stack
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.releases.workflows.planning.plan import plan_services
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import HeldVolume, LocalVolume, Service
 from swarmbus.kit.model.specs import ContainerSpec, TaskSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, VOLUMES
 from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.releases.workflows.planning.plan import plan_services
 from tests.support.fakes.control_server import ControlServer, ServedSocket
 from tests.support.running import run_async
 from tests.support.simulated.convergence import a_service_spec
@@ -161,7 +161,7 @@ def test_deploy_checks_stability_of_unchanged_services_concurrently(
         )
 
     started_at = time.monotonic()
-    monkeypatch.setattr("swarmbus.features.releases.workflows.rollout.snapshots._fetch_time", get_start_time)
+    monkeypatch.setattr("swarmbus.releases.workflows.rollout.snapshots._fetch_time", get_start_time)
     served.runs_tasks = True
     file = tmp_path / "stack.yaml"
     file.write_text("services:\n" + "".join(f"  s{n}: {{x-driver: process, command: run}}\n" for n in range(30)))

@@ -12,23 +12,23 @@ from msgspec.structs import replace
 from swarmbus import DeployFailed, deploy_directory, deploy_stack
 from swarmbus.cli.subcommands.why import format_diagnosis
 from swarmbus.client.images import with_image
-from swarmbus.features.releases.records import (
+from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound, SwarmError
+from swarmbus.kit.messages import session
+from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.releases.records import (
     BASELINE_SOURCE,
     REJECTION_S,
     ReleaseState,
     decode_releases,
     encode_release,
 )
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
-from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound, SwarmError
-from swarmbus.kit.messages import session
-from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, out_of_turn, render, run
 from tests.support.waiting import eventually
 

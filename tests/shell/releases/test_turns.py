@@ -10,26 +10,26 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus import DeployFailed
+from swarmbus.client.releases import Releases
 from swarmbus.client.secrets_configs import Secrets
+from swarmbus.dispatcher.core.releases import control
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
-from swarmbus.features.releases.client import Releases
-from swarmbus.features.releases.core import control
-from swarmbus.features.releases.records import ReleaseState, decode_releases
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollout import http_check
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import UNKNOWN_FIELD, Conflict, DeadlineExceeded, InvalidArgument, SwarmError, Unavailable
 from swarmbus.kit.messages import session
 from swarmbus.kit.messages.issues import Issue, IssuesReply
 from swarmbus.kit.model.port_responses import HttpResult
+from swarmbus.kit.model.releases.records import ReleaseState, decode_releases
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollout import http_check
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.shell.releases.test_releases import LONG_S, QUICK, Blog, acting_as, render, run
 from tests.support.waiting import eventually
 

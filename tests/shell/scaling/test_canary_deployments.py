@@ -12,17 +12,11 @@ from msgspec.structs import replace
 
 from swarmbus import CanaryStep, Client, DeployFailed, FailedPrecondition, deploy_stack
 from swarmbus.features.applications.workflows.environment import change_variables
-from swarmbus.features.releases.core.rollout.events import Probe
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.rollout import http_check
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.rollout.rollout import Rollout
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.convergence.tracker import Progress, Stage
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.port_responses import HttpResult
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import UpdateConfig
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -30,6 +24,12 @@ from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, ProgressEvent
 from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.releases.core.rollout.events import Probe
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.rollout import http_check
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.rollout.rollout import Rollout
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.support.fakes.app_files import skip_release_checks
 from tests.support.running import run_async
 from tests.support.simulated.autoscaled_swarm import an_autoscaled_spec

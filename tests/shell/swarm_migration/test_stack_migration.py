@@ -430,7 +430,7 @@ def test_migration_after_return_accepts_missing_tasks_unless_service_runs_once(b
 def test_migration_accepts_tasks_that_fail_until_database_is_ready(
     both: Clusters, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
-    monkeypatch.setattr("swarmbus.features.releases.core.rollout.limits.DEADLINE_S", 120.0)
+    monkeypatch.setattr("swarmbus.releases.core.rollout.limits.DEADLINE_S", 120.0)
     both.docker.add("shop_app", Mode={"Global": {}}, UpdateConfig={"FailureAction": action})
     both.docker.services["shop_app"]["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = "broken"
     both.swarm.failures_left = 3

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control import nodes
 from swarmbus.dispatcher.core.control.secrets_configs import CONFIGS, SECRETS, rotate_secret_or_config
-from swarmbus.features.releases.workflows.rollout import http_check
 from swarmbus.features.swarm_migration.core import standby
 from swarmbus.features.swarm_migration.core.responses import PortCheck, list_failures
 from swarmbus.features.swarm_migration.workflows import cutover, probes
@@ -33,6 +32,7 @@ from swarmbus.kit.model.scaling_specs import Autoscale, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
+from swarmbus.releases.workflows.rollout import http_check
 from tests.shell.swarm_migration.test_stack_migration import (
     APPLY,
     BIND,

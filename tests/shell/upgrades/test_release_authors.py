@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.shell.migration import plan_migration
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep, decode_releases, encode_release
 from swarmbus.kit.errors import PermissionDenied
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseStep, decode_releases, encode_release
 from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.migrations.backup_parts import upgrade_backup, upgrade_backup_part
 from tests.shell.releases.test_releases import HOST_ACCESS, Blog, acting_as, render, run

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from swarmbus.features.releases.records import (
+from swarmbus.kit.errors import Code
+from swarmbus.kit.messages.control import UPDATE_SERVICE
+from swarmbus.kit.model.objects import Resource, Service, Task
+from swarmbus.kit.model.releases.records import (
     BASELINE_SOURCE,
     ReleasePlan,
     ReleaseRecord,
     ReleaseState,
     decode_releases,
 )
-from swarmbus.kit.errors import Code
-from swarmbus.kit.messages.control import UPDATE_SERVICE
-from swarmbus.kit.model.objects import Resource, Service, Task
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
 from tests.sim.checkers.promotions import get_code

@@ -31,5 +31,5 @@ class WithoutAppFiles:
 
 def skip_release_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     """For a cluster whose fake agents have no exec sessions."""
-    check = "swarmbus.features.releases.workflows.deploying.app_files._check_task"
+    check = "swarmbus.releases.workflows.deploying.app_files._check_task"
     monkeypatch.setattr(check, AsyncMock(return_value=ReleaseCheckResult()))

@@ -19,7 +19,6 @@ from swarmbus.dispatcher.core.control.networks import with_network_ids
 from swarmbus.dispatcher.core.control.released_ports import track_released_ports
 from swarmbus.dispatcher.core.control.task_list import count_tasks
 from swarmbus.features.applications.core import follow_messages as follows
-from swarmbus.features.releases import messages as releases
 from swarmbus.kit.bus.api import Bus, Context, Limits, Listener
 from swarmbus.kit.bus.rpc import Table as Methods
 from swarmbus.kit.bus.zmq import ZmqBus
@@ -34,7 +33,17 @@ from swarmbus.kit.errors import (
     Unauthenticated,
     Unavailable,
 )
-from swarmbus.kit.messages import control, diagnosis, idempotency, identity, issues, logs, sign_ins, task_reports
+from swarmbus.kit.messages import (
+    control,
+    diagnosis,
+    idempotency,
+    identity,
+    issues,
+    logs,
+    releases,
+    sign_ins,
+    task_reports,
+)
 from swarmbus.kit.messages import exec as commands
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentReply, CheckDeploymentRequest
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList

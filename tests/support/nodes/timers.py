@@ -19,8 +19,8 @@ Timers = Mapping[str, float]
 
 REAL_TIMERS: Timers = MappingProxyType({})
 SHORT_CRASH_WATCH = {
-    "swarmbus.features.releases.core.rollout.limits:WATCH_S": scaled(2.0),
-    "swarmbus.features.releases.core.rollout.limits:DEADLINE_S": scaled(10.0),
+    "swarmbus.releases.core.rollout.limits:WATCH_S": scaled(2.0),
+    "swarmbus.releases.core.rollout.limits:DEADLINE_S": scaled(10.0),
 }
 """A deployment that must fail because of a crash needs ``--stable``. The tutorial's test keeps the real value."""
 SHORT_ALERT_CHECK = {"swarmbus.features.alerts.shell.app:CHECK_INTERVAL_S": 1.0}

@@ -20,13 +20,13 @@ from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.watches import WatchStreams
-from swarmbus.features.releases.messages import LIST_RELEASES, ReleaseList
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.control import VERSION, WHOAMI, CallerInfo, VersionReply
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.idempotency import Identity
+from swarmbus.kit.messages.releases import LIST_RELEASES, ReleaseList
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.messages.stored_operations import LIST_OPERATIONS, OperationList
 from swarmbus.kit.messages.task_reports import TASK_REPORTS, TaskReportsReply

@@ -16,7 +16,7 @@ from swarmbus.features.applications.detection.manifests.commands import (
 from swarmbus.features.applications.detection.manifests.model import AppManifest, DeclaredProcess
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
 from swarmbus.features.applications.detection.needs.model import VariableRole
-from swarmbus.features.releases.core.database_needs import DatabaseKind
+from swarmbus.releases.core.database_needs import DatabaseKind
 
 BLUEPRINT = """
 databases:

@@ -11,13 +11,13 @@ from swarmbus.client.images import with_image
 from swarmbus.features.applications.workflows.source.app_detection import read_app_definition
 from swarmbus.features.applications.workflows.source.stack_files import default_stack_name
 from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
-from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.deploying.deploy_output import format_plan_changes
-from swarmbus.features.releases.workflows.planning.build import describe_upload
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, plan_services
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.specs import Annotations, Replicated, ServiceSpec, TaskSpec
+from swarmbus.releases.workflows.deploying.deploy_output import format_plan_changes
+from swarmbus.releases.workflows.planning.build import describe_upload
+from swarmbus.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, plan_services
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

@@ -16,8 +16,8 @@ from swarmbus.features.applications.git.follow.records import Follow, Proposal
 from swarmbus.features.applications.git.follow.settings import merge_settings
 from swarmbus.features.applications.git.follow.webhook import WebhookReceiver
 from swarmbus.features.applications.git.follow.workflow import list_firewall_hints
-from swarmbus.features.releases.records import Release, ReleaseState
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.releases.records import Release, ReleaseState
 from swarmbus.kit.model.states import Role
 from tests.support.running import run_async
 from tests.unit.kit.test_host_firewall import node

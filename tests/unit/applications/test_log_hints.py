@@ -12,11 +12,11 @@ from swarmbus.features.applications.core.log_hints import LINE_LENGTH_MAX, list_
 from swarmbus.features.databases.core.attaching import Catalog, set_attachments
 from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.records import Database, Engine
-from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
-from swarmbus.features.releases.records import HintScope
 from swarmbus.kit.model.attachments import Attachment
+from swarmbus.kit.model.releases.records import HintScope
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
+from swarmbus.releases.core.rollout.limits import SEARCHED_LINES
 from swarmbus.spec.stack.file import parse_stack_files
 
 (BARE,) = parse_stack_files([("stack.yaml", "services: {web: {x-driver: process, command: a}}")], "shop", {}).services

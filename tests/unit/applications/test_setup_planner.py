@@ -18,9 +18,9 @@ from swarmbus.features.applications.detection.needs.model import (
     VariableNeed,
     VariableRole,
 )
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed, KnownDatabase
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, with_chosen_port
+from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed, KnownDatabase
 
 POSTGRES = DatabaseNeed(DatabaseKind.POSTGRES, "psycopg in requirements.txt", {"DATABASE_URL": "{url}"})
 SPLIT = POSTGRES._replace(variables={"DB_HOST": "{host}", "DB_PASSWORD": "{password}", "DB": "postgres"})

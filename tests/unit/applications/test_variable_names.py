@@ -13,7 +13,7 @@ from swarmbus.features.applications.detection.needs.variable_names import (
     is_generated_secret,
     map_database_variables,
 )
-from swarmbus.features.releases.core.database_needs import DatabaseKind
+from swarmbus.releases.core.database_needs import DatabaseKind
 
 
 def test_generated_secret_is_never_a_credential_of_a_third_party() -> None:

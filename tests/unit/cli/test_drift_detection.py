@@ -8,9 +8,14 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.planning.drift import REPLACED, STAYS, UNDONE, detect_manual_changes
-from swarmbus.features.releases.workflows.planning.plan import (
+from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
+from swarmbus.kit.model.ids import ServiceId
+from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import PlanAction
+from swarmbus.kit.model.specs import Replicated, SecretReference, ServiceSpec
+from swarmbus.kit.state.tables import Table, encode_object
+from swarmbus.releases.workflows.planning.drift import REPLACED, STAYS, UNDONE, detect_manual_changes
+from swarmbus.releases.workflows.planning.plan import (
     DeploymentPlan,
     ManualChange,
     ServiceStep,
@@ -18,12 +23,7 @@ from swarmbus.features.releases.workflows.planning.plan import (
     manual_change_lines,
     plan_services,
 )
-from swarmbus.features.releases.workflows.stack.last_applied import compute_fingerprint, get_stored_fingerprint
-from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
-from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.specs import Replicated, SecretReference, ServiceSpec
-from swarmbus.kit.state.tables import Table, encode_object
+from swarmbus.releases.workflows.stack.last_applied import compute_fingerprint, get_stored_fingerprint
 from swarmbus.spec.stack.file import parse_stack_files
 
 Change = Callable[[ServiceSpec], ServiceSpec]

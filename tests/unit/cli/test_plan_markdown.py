@@ -6,10 +6,10 @@ import re
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.cli.markdown import format_plan_as_markdown
-from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, TaskImpact
+from swarmbus.cli.stack.markdown import format_plan_as_markdown
+from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, Replicated, ServiceSpec, TaskSpec
+from swarmbus.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, TaskImpact
 from swarmbus.spec.field_differences import diff_specs
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

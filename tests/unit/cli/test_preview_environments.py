@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.features.releases.workflows.previews.previews import convert_to_preview, find_preview_volumes
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, StackEnd, expiry_label_value
+from swarmbus.releases.workflows.previews.previews import convert_to_preview, find_preview_volumes
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 
 COPY = "site-pr-7"

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from swarmbus.client.images import with_image
-from swarmbus.features.releases.workflows.deploying.deployment import SourceDeploySettings
-from swarmbus.features.releases.workflows.stack.versions import (
+from swarmbus.kit.model.specs import Annotations, ServiceSpec, TaskSpec
+from swarmbus.releases.workflows.deploying.deployment import SourceDeploySettings
+from swarmbus.releases.workflows.stack.versions import (
     choose_image_tag,
     format_short_image,
 )
-from swarmbus.kit.model.specs import Annotations, ServiceSpec, TaskSpec
 
 
 def test_image_tag_is_reused_when_application_files_are_unchanged() -> None:

@@ -5,20 +5,20 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.planning.plan import (
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
+from swarmbus.kit.model.objects import Meta, Network, Node, NodeDescription, Service
+from swarmbus.kit.model.releases.records import PlanAction
+from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
+from swarmbus.releases.workflows.planning.plan import (
     DeploymentPlan,
     ServiceStep,
     format_plan,
     plan_services,
     select_networks_to_create,
 )
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
-from swarmbus.kit.model.objects import Meta, Network, Node, NodeDescription, Service
-from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from swarmbus.spec.stack.network_changes import plan_network_changes
 from swarmbus.spec.stack.network_drivers import describe_driver_choices, select_network_drivers

@@ -10,15 +10,15 @@ import pytest
 from swarmbus.cli.formatting.output import CommandOutput, TableCell, format_table_lines
 from swarmbus.cli.formatting.table_layout import measure_width
 from swarmbus.cli.formatting.tables import SERVICE_HEADER, TASK_HEADER
+from swarmbus.cli.stack import history
 from swarmbus.dispatcher.shell.requests import describe_caller
 from swarmbus.features.databases.cli import output as database_output
-from swarmbus.features.releases.cli import history
-from swarmbus.features.releases.workflows.planning.plan import IMAGE, format_short_difference, format_whole_difference
 from swarmbus.kit.bus.call_types import Caller
 from swarmbus.kit.bus.peer_accounts import describe_account
 from swarmbus.kit.model.actors import format_actor, split_actor
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.status.short_references import shorten_references
+from swarmbus.releases.workflows.planning.plan import IMAGE, format_short_difference, format_whole_difference
 from swarmbus.spec.field_differences import FieldDifference
 from swarmbus.web.core.dashboard_state import shorten_state_messages
 

@@ -20,7 +20,6 @@ from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.core.replacements import check_not_converted, check_not_renamed, check_same_engine
 from swarmbus.features.databases.core.variable_templates import parse_templates
 from swarmbus.features.databases.records import Database, Engine
-from swarmbus.features.releases.workflows.stack.last_applied import compute_fingerprint
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import (
     ATTACHMENTS_LABEL,
@@ -34,6 +33,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.validation.secret_variables import find_referenced_secrets
 from swarmbus.kit.model.validation.validate import validate_service_spec
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
+from swarmbus.releases.workflows.stack.last_applied import compute_fingerprint
 from swarmbus.spec.stack.file import parse_stack_files
 
 

@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.metrics.intake import ReportIntake
-from swarmbus.features.releases.records import RELEASE_KIND_SPEC, Release, ReleaseRecord, ReleaseState, encode_release
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.messages.issues import Issue
@@ -17,6 +16,7 @@ from swarmbus.kit.messages.service_load import ResponseCounts, ServiceTraffic, p
 from swarmbus.kit.model.ids import NodeId, ResourceId
 from swarmbus.kit.model.liveness import is_task_running
 from swarmbus.kit.model.objects import Extension
+from swarmbus.kit.model.releases.records import RELEASE_KIND_SPEC, Release, ReleaseRecord, ReleaseState, encode_release
 from swarmbus.kit.model.specs import Annotations, Dependency, ReplicatedJob, RestartPolicy
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Availability, NodeState, TaskState

@@ -17,7 +17,12 @@ from swarmbus.dispatcher.core.permissions.operator_volumes import (
     list_isolated_volumes,
 )
 from swarmbus.features.databases.records import MEMBER_LABEL
-from swarmbus.features.releases.records import (
+from swarmbus.kit.errors import PermissionDenied
+from swarmbus.kit.messages import control
+from swarmbus.kit.messages.exec import OPEN, OpenExec, RunCommand
+from swarmbus.kit.messages.input_limits import truncate_to_size_limit
+from swarmbus.kit.model.objects import Config, EngineDescription, Extension, LocalVolume, Node, Service
+from swarmbus.kit.model.releases.records import (
     Release,
     ReleasePlan,
     ReleaseRecord,
@@ -25,11 +30,6 @@ from swarmbus.features.releases.records import (
     encode_release,
     pack_plan,
 )
-from swarmbus.kit.errors import PermissionDenied
-from swarmbus.kit.messages import control
-from swarmbus.kit.messages.exec import OPEN, OpenExec, RunCommand
-from swarmbus.kit.messages.input_limits import truncate_to_size_limit
-from swarmbus.kit.model.objects import Config, EngineDescription, Extension, LocalVolume, Node, Service
 from swarmbus.kit.model.security.host_volumes import build_host_volume_report, list_host_volumes, reports_host_volumes
 from swarmbus.kit.model.security.users import KIND_SPEC
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, Mount, Replicated, ServiceSpec

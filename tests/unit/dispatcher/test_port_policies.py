@@ -20,8 +20,6 @@ from swarmbus.dispatcher.core.health.ports import diagnose_port_policies
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.routing.route_policies import may_change_access
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder, filter_table_for_node
-from swarmbus.features.releases.core.rollout.limits import list_checked_ports
-from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.gateway.core.discovery import render_traefik_config
 from swarmbus.gateway.core.dns import Zone
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
@@ -38,6 +36,7 @@ from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflic
 from swarmbus.kit.model.objects import Config, Endpoint, Node, Object, Secret, Service
 from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.published_addresses import list_published_addresses
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import (
     Annotations,
@@ -54,6 +53,7 @@ from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import decode_object
 from swarmbus.kit.state.transaction import Op, Transaction, create
+from swarmbus.releases.core.rollout.limits import list_checked_ports
 from swarmbus.spec.stack.file import parse_stack_files
 from tests.support.components.user_requests import send
 

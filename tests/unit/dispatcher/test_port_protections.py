@@ -12,8 +12,6 @@ from swarmbus.dispatcher.core.control.deployments import check_deployment
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.dispatcher.core.routing.routes import RouteTableBuilder
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, roll_back_service
-from swarmbus.features.releases.core.rollout.limits import list_checked_ports
-from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest
 from swarmbus.kit.messages.quotas import PlannedService
@@ -24,11 +22,13 @@ from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.previous_release.spec_features import FEATURES
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.published_addresses import list_published_addresses
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, IngressConfig, SecretSpec, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.states import DataPlane, FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.validation.validate_port_policies import check_port_policies
 from swarmbus.kit.model.workloads.app_domains import with_domains
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
+from swarmbus.releases.core.rollout.limits import list_checked_ports
 from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.docker.to_docker import service_spec
 from swarmbus.web.core.spec_changes import diff_service_specs

@@ -79,7 +79,7 @@ def test_operation_kinds_are_registered_under_their_own_names() -> None:
 def test_leader_deploys_without_stack_file_parser_downloads_or_other_operations() -> None:
     script = """
 import sys
-import swarmbus.features.applications.release_checks, swarmbus.features.releases.workflows.rollout.rollout
+import swarmbus.features.applications.release_checks, swarmbus.releases.workflows.rollout.rollout
 from swarmbus.operations.stored.kinds import load_operation_kind
 assert load_operation_kind("database.create")
 print(*sys.modules)

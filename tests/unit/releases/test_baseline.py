@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from swarmbus.features.releases.core.rollout import baseline
-from swarmbus.features.releases.core.rollout.precedent import Precedent
-from swarmbus.features.releases.records import ReleaseStatus
+from swarmbus.kit.model.releases.records import ReleaseStatus
 from swarmbus.kit.model.states import TaskState
+from swarmbus.releases.core.rollout import baseline
+from swarmbus.releases.core.rollout.precedent import Precedent
 
 
 @pytest.mark.parametrize(("started_at", "never_worked"), [(1.0, ()), (1e6, ("web",))])

@@ -7,7 +7,7 @@ from io import StringIO
 from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput
-from swarmbus.features.releases.cli.brief_progress import BriefDisplay
+from swarmbus.cli.stack.brief_progress import BriefDisplay
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage

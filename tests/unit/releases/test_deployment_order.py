@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.unresolvable_names import find_unresolvable_names
-from swarmbus.features.releases.workflows.deploying.deploy_output import format_deploy_result
-from swarmbus.features.releases.workflows.planning.order import move_steps_early, order_steps
-from swarmbus.features.releases.workflows.planning.plan import ServiceStep, plan_services
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Endpoint, NodeStatus, Service
 from swarmbus.kit.model.published_addresses import describe_address, list_published_addresses
 from swarmbus.kit.model.specs import Annotations, Replicated, ServiceSpec
 from swarmbus.kit.model.states import NodeState
+from swarmbus.releases.core.unresolvable_names import find_unresolvable_names
+from swarmbus.releases.workflows.deploying.deploy_output import format_deploy_result
+from swarmbus.releases.workflows.planning.order import move_steps_early, order_steps
+from swarmbus.releases.workflows.planning.plan import ServiceStep, plan_services
 from swarmbus.spec.stack.file import StackFile, parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from tests.support.paths import ROOT

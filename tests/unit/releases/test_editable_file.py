@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.features.releases.core.editable_file import (
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
+from swarmbus.releases.core.editable_file import (
     describe_unreadable,
     find_defaulted_variables,
     list_replaced_variables,
     set_images,
 )
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 
 DIGEST = "@sha256:" + "a" * 64
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from unittest.mock import AsyncMock, Mock
 
-from swarmbus.features.releases.records import ReleasePlan, ReleaseState, ReleaseStatus
-from swarmbus.features.releases.workflows.deploying import outcome
 from swarmbus.kit.messages.control import TaskList
 from swarmbus.kit.model.objects import Node, NodeStatus, Service, Task, TaskStatus
+from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseState, ReleaseStatus
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.workloads.persistent_paths import with_directory
+from swarmbus.releases.workflows.deploying import outcome
 from tests.support.running import run_async
 
 

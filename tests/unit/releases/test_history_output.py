@@ -11,13 +11,13 @@ from unittest.mock import AsyncMock
 import pytest
 
 from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.stack.history import show_stack_history
 from swarmbus.client.watch import changes_of
 from swarmbus.dispatcher.shell.watches import _build_events_message
-from swarmbus.features.releases.cli.history import show_stack_history
-from swarmbus.features.releases.messages import ReleaseReply
-from swarmbus.features.releases.records import Release, ReleaseChange
 from swarmbus.kit.messages.control import ObjectEvent
+from swarmbus.kit.messages.releases import ReleaseReply
 from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.releases.records import Release, ReleaseChange
 from swarmbus.kit.state.tables import encode_object
 from swarmbus.kit.state.transaction import Origin
 from tests.support.running import run_async

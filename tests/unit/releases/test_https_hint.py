@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.features.releases.core.rollout.ports import HostRules, PortChecks
-from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.kit.model.objects import Endpoint, Service
 from swarmbus.kit.model.port_responses import HttpResult
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, PortConfig, ServiceSpec
+from swarmbus.releases.core.rollout.ports import HostRules, PortChecks
 
 
 def web_endpoint(*, has_tls: bool) -> Endpoint:

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.client import Releases
-from swarmbus.features.releases.records import ReleasePlan
+from swarmbus.client.releases import Releases
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.wire.codec import decode_strict, encode
 from tests.support.running import run_async
 

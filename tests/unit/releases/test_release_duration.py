@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout import limits
-from swarmbus.features.releases.core.rollout.pacing import PAUSE_MAX_S
-from swarmbus.features.releases.core.rollout.precedent import Precedent
-from swarmbus.features.releases.records import ReleaseState
+from swarmbus.kit.model.releases.records import ReleaseState
 from swarmbus.kit.model.specs import ContainerSpec, HealthCheck, ServiceSpec, TaskSpec, UpdateConfig
+from swarmbus.releases.core.rollout import limits
+from swarmbus.releases.core.rollout.pacing import PAUSE_MAX_S
+from swarmbus.releases.core.rollout.precedent import Precedent
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.unit.releases.test_release_machine import PORT, REFUSED, WORKS, Leader, crash_each, start
 

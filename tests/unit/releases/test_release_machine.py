@@ -9,14 +9,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout import events
-from swarmbus.features.releases.core.rollout.failures import StartupFailed
-from swarmbus.features.releases.core.rollout.machine import ReleaseMachine
-from swarmbus.features.releases.core.rollout.precedent import Precedent
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
 from swarmbus.kit.errors import Code
 from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.port_responses import HttpResult
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStatus, ReleaseStep
 from swarmbus.kit.model.rollback_data import CurrentMounts
 from swarmbus.kit.model.specs import (
     Dependency,
@@ -31,6 +27,10 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import Availability, RestartCondition, TaskState, UpdateOrder, UpdateState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.releases.core.rollout import events
+from swarmbus.releases.core.rollout.failures import StartupFailed
+from swarmbus.releases.core.rollout.machine import ReleaseMachine
+from swarmbus.releases.core.rollout.precedent import Precedent
 from tests.support.seeds import SEED
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 

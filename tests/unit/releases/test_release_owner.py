@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.control import describe_release, start_release
-from swarmbus.features.releases.messages import StartReleaseRequest
-from swarmbus.features.releases.records import ReleasePlan, decode_releases
+from swarmbus.dispatcher.core.releases.control import describe_release, start_release
+from swarmbus.kit.messages.releases import StartReleaseRequest
+from swarmbus.kit.model.releases.records import ReleasePlan, decode_releases
 from swarmbus.kit.model.security.users import UserRole
 from tests.support.components.user_requests import OPERATOR, build_state
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from swarmbus import service_spec
-from swarmbus.features.releases.core.control import start_release
-from swarmbus.features.releases.messages import StartReleaseRequest
-from swarmbus.features.releases.records import PlanAction, ReleasePlan, ReleaseStep, decode_releases
+from swarmbus.dispatcher.core.releases.control import start_release
+from swarmbus.kit.messages.releases import StartReleaseRequest
+from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseStep, decode_releases
 from swarmbus.kit.model.stacks import STACK_LABEL
 from tests.support.components.user_requests import build_state
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.releases.stored_holds import read_holds, save_status
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
-from swarmbus.features.releases import records
-from swarmbus.features.releases.core.stored_holds import read_holds, save_status
 from swarmbus.kit.model.ids import ExtensionId, ResourceId, TaskId
 from swarmbus.kit.model.objects import Extension
+from swarmbus.kit.model.releases import records
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkAttachmentConfig, UpdateConfig
 from swarmbus.kit.model.stacks import STACK_LABEL

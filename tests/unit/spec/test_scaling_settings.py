@@ -15,7 +15,6 @@ from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.cli.subcommands.service_flags import add_service_create_flags, add_service_update_flags
 from swarmbus.features.applications.detection.procfile import render_stack_file
 from swarmbus.features.applications.workflows.source.app_stack_file import _get_current_scaling
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan, format_plan, plan_services
 from swarmbus.features.volume_backups.workflows.restore_tests import VolumeUser, restore_test_spec
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import ServiceStatus
@@ -32,6 +31,7 @@ from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.scaling import build_no_task_error
+from swarmbus.releases.workflows.planning.plan import DeploymentPlan, format_plan, plan_services
 from swarmbus.spec.flags.service import apply_update_flags, build_spec_from_create_flags
 from swarmbus.spec.scaling_warnings import find_scaling_warnings
 from swarmbus.spec.stack.file import StackFile, parse_stack_files

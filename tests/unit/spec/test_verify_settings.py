@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.reserved_labels import service_label_denial
 from swarmbus.features.applications.detection.procfile import render_stack_file
-from swarmbus.features.releases.core.verify_settings import VerifySettings, get_verify_settings, is_only_verify_change
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.releases.verify_settings import VerifySettings, get_verify_settings, is_only_verify_change
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.spec.stack.file import parse_stack_files, render_merged_stack_file
 

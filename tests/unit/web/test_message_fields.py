@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from swarmbus.features.releases.core.remedies import suggest_rollback
 from swarmbus.kit.errors import Dependents, Details, InvalidArgument
+from swarmbus.kit.model.releases.remedies import suggest_rollback
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.web.core.errors import make_in_use_error, to_http_error

@@ -19,6 +19,9 @@ from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
 )
+from swarmbus.cli.stack.build_flags import with_build_flags
+from swarmbus.cli.stack.deploy_command import create_deployment, show_plan
+from swarmbus.cli.stack.stack import add_source_deploy_flags
 from swarmbus.cli.subcommands.image_resolution import parse_image_resolve_mode
 from swarmbus.features.applications.core.build_hints import retrying_with
 from swarmbus.features.applications.core.setup.model import DeployCommands
@@ -33,11 +36,8 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
-from swarmbus.features.releases.cli.build_flags import with_build_flags
-from swarmbus.features.releases.cli.deploy_command import create_deployment, show_plan
-from swarmbus.features.releases.cli.stack import add_source_deploy_flags
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
+from swarmbus.releases.workflows.stack.options import DeployOptions
 
 _REPEATED_FLAGS: Final = (
     "name", "ttl", "replace", "prune", "allow-unset-variables", "with-registry-auth", "drop-settings",

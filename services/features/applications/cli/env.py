@@ -22,6 +22,8 @@ from swarmbus.cli.framework.parser import (
     argument,
     repeatable_flag,
 )
+from swarmbus.cli.stack.deploy_command import create_deployment
+from swarmbus.cli.stack.stack import add_deploy_wait_flags
 from swarmbus.features.applications.cli.app_argument import (
     add_app_argument,
     get_named_app,
@@ -38,9 +40,6 @@ from swarmbus.features.applications.workflows.build_inputs import (
     describe_rebuild,
     list_changed_build_inputs,
 )
-from swarmbus.features.releases.cli.deploy_command import create_deployment
-from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
@@ -50,6 +49,7 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.workloads.app_variables import Changes, is_app_process
 from swarmbus.operations.stacks import check_stack_name, list_stack_services
 from swarmbus.operations.variables_record import AppVariables, fetch_variables
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.local_files import LOCAL_FILES
 from swarmbus.spec.stack.variables import format_env_entry, read_literal_env_file

@@ -54,9 +54,9 @@ def _read_token(file: str) -> str:
 async def _follow(context: Context, flags: argparse.Namespace) -> None:
     # An idle follower also loads this module, and must stay small.
     from swarmbus.features.applications.git.follow.workflow import follow_branch  # noqa: PLC0415
-    from swarmbus.features.releases.workflows.deploying.deployment import Deployment  # noqa: PLC0415
-    from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver  # noqa: PLC0415
-    from swarmbus.features.releases.workflows.stack.options import DeployOptions  # noqa: PLC0415
+    from swarmbus.releases.workflows.deploying.deployment import Deployment  # noqa: PLC0415
+    from swarmbus.releases.workflows.rollout.observer import DeploymentObserver  # noqa: PLC0415
+    from swarmbus.releases.workflows.stack.options import DeployOptions  # noqa: PLC0415
 
     app, output = flags.app, context.output
     check_stack_name(app, "APP")

@@ -30,7 +30,7 @@ async def _select_app(context: Context, flags: argparse.Namespace) -> Run | None
 
 
 async def _list_releases(app: str, context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.features.releases.cli.history import print_releases  # noqa: PLC0415 - slow to import
+    from swarmbus.cli.stack.history import print_releases  # noqa: PLC0415 - slow to import
 
     if flags.related:
         raise UsageError("--related only applies to a service or a node", "remove this flag")

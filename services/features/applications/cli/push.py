@@ -33,8 +33,8 @@ from swarmbus.features.applications.workflows.environment import find_outdated_p
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import detect_app_origin
 from swarmbus.features.applications.workflows.source.setup_state import fetch_last_offer
-from swarmbus.features.releases.records import Release, ReleaseState, find_current_release
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.releases.records import Release, ReleaseState, find_current_release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.operations.stacks import list_app_processes, list_stack_services
 from swarmbus.operations.variables_record import AppVariables, fetch_variables

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
+from swarmbus.releases.workflows.stack.options import DeployOptions
 
 
 async def run_where_possible[Result](

@@ -35,8 +35,8 @@ from swarmbus.features.applications.cluster_builds.jobs import (
 from swarmbus.features.applications.cluster_builds.source_archive import extract_source
 from swarmbus.features.applications.cluster_builds.task_cache import limit_task_cache
 from swarmbus.features.applications.core.build_hints import hints_for_app, retrying_with
-from swarmbus.features.releases.core.build_log import mask_secrets
 from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable, get_hints
+from swarmbus.kit.model.releases.build_log import mask_secrets
 from swarmbus.kit.model.workloads.build_tasks import CACHE_DIR
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import READ_BYTES

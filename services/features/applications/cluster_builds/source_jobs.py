@@ -20,11 +20,11 @@ from swarmbus.features.applications.cluster_builds.jobs import SourceJob
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
 from swarmbus.features.applications.core.build_hints import format_retry_command
-from swarmbus.features.releases.workflows.planning.build import SourceBuild
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.context import Context
+from swarmbus.releases.workflows.planning.build import SourceBuild
 
 
 async def is_open_to_operators(context: Context, source: SourceBuild) -> bool:

@@ -19,9 +19,9 @@ from swarmbus.features.applications.detection.python import (
     OVERRIDE_VARIABLE,
     WHITENOISE_VARIABLE,
 )
-from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.published_addresses import PublishedAddress
+from swarmbus.kit.model.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, host_script, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.text import parse_assignments

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from swarmbus.features.releases.build_records import BuildVariables
+from swarmbus.kit.model.releases.build_records import BuildVariables
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_variables import without_app_variables

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from swarmbus.features.applications.detection.needs.variable_names import is_variable_name
-from swarmbus.features.releases.core.database_needs import DatabaseKind
+from swarmbus.releases.core.database_needs import DatabaseKind
 
 MISSING_VARIABLES_MAX: Final = 20
 UNKNOWN_CAUSE: Final = "the cause is unknown; see the application's error above"

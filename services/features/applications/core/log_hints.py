@@ -17,10 +17,8 @@ from swarmbus.features.applications.detection.needs.variable_names import (
     map_database_variables,
 )
 from swarmbus.features.applications.detection.python_packages import find_missing_package
-from swarmbus.features.releases.core.database_needs import RECIPE_KINDS, DatabaseKind
-from swarmbus.features.releases.core.rollout.limits import SEARCHED_LINES
-from swarmbus.features.releases.records import HintScope
 from swarmbus.kit.model.attachments import Attachment, list_attachments
+from swarmbus.kit.model.releases.records import HintScope
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.text import parse_assignments
@@ -32,6 +30,8 @@ from swarmbus.kit.model.workloads.app_variables import (
     VARIABLES_LABEL,
 )
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.releases.core.database_needs import RECIPE_KINDS, DatabaseKind
+from swarmbus.releases.core.rollout.limits import SEARCHED_LINES
 
 LINE_LENGTH_MAX: Final = 1000
 _MISSING_ENV_FILE: Final = re.compile(

@@ -9,11 +9,11 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.verify_settings import VERIFY_LABEL_PREFIX
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments, without_attachments
 from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.previous_release.linked_paths import without_links
+from swarmbus.kit.model.releases.verify_settings import VERIFY_LABEL_PREFIX
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import MountType

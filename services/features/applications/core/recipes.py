@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Final
 
-from swarmbus.features.releases.core.database_needs import DatabaseKind
+from swarmbus.releases.core.database_needs import DatabaseKind
 
 _PORTS: Final = {DatabaseKind.MYSQL: "3306", DatabaseKind.MONGODB: "27017"}
 

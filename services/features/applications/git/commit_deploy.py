@@ -31,16 +31,16 @@ from swarmbus.features.applications.workflows.source.app_source import (
     normalize_repository_url,
 )
 from swarmbus.features.applications.workflows.source.directory_deploy import Checkout, deploy_app, load_app
-from swarmbus.features.releases.records import ReleasePlan, find_current_release
-from swarmbus.features.releases.workflows.deploy import AS_BEFORE, create_api_deployment
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, SwarmError, get_hints
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import ReleasePlan, find_current_release
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.text_files import is_allowed_path, reading_only_from
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.releases.workflows.deploy import AS_BEFORE, create_api_deployment
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import StackFile
 
 _YAML: Final = (".yaml", ".yml")

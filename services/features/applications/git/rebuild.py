@@ -27,15 +27,10 @@ from swarmbus.features.applications.workflows.environment import plan_changes
 from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import detect_app_origin, is_in_history, is_same_app
 from swarmbus.features.applications.workflows.source.directory_deploy import Checkout, deploy_app, load_app
-from swarmbus.features.releases.build_records import BuildRecord, BuildVariables
-from swarmbus.features.releases.core.commits import find_code_release
-from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
-from swarmbus.features.releases.workflows.planning.planner import plan_stack
-from swarmbus.features.releases.workflows.stack.last_applied import file_settable_spec
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, get_hints
+from swarmbus.kit.model.releases.build_records import BuildRecord, BuildVariables
+from swarmbus.kit.model.releases.commits import find_code_release
+from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, Changes, is_app_process
@@ -48,6 +43,11 @@ from swarmbus.operations.variables_record import (
     fetch_variables,
     with_pending_changes,
 )
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.releases.workflows.planning.planner import plan_stack
+from swarmbus.releases.workflows.stack.last_applied import file_settable_spec
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import StackFile
 
 

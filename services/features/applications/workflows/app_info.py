@@ -9,13 +9,13 @@ from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.features.applications.core.follow_messages import LIST_FOLLOWS, FollowStatus, ListFollowsRequest
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes, list_processes_by_app
 from swarmbus.features.applications.workflows.source.app_source import format_origin
-from swarmbus.features.releases.core.commits import find_code_release
-from swarmbus.features.releases.records import Release
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_effective_ports
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
+from swarmbus.kit.model.releases.commits import find_code_release
+from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Global, Replicated
 from swarmbus.kit.model.stacks import matches_any_stack

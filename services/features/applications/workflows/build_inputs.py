@@ -21,11 +21,11 @@ from swarmbus.features.applications.core.build_inputs import (
     record_variables,
 )
 from swarmbus.features.applications.core.follow_messages import LIST_FOLLOWS, ListFollowsRequest
-from swarmbus.features.releases.build_records import BuildRecord, BuildVariables
-from swarmbus.features.releases.records import find_current_release
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.objects import get_spec_stack
+from swarmbus.kit.model.releases.build_records import BuildRecord, BuildVariables
+from swarmbus.kit.model.releases.records import find_current_release
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry, split_image
 from swarmbus.kit.model.text import format_names

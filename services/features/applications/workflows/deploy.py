@@ -16,11 +16,11 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
-from swarmbus.features.releases.workflows.deploy import AS_BEFORE, DeployResult, create_api_deployment
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.operations.context import ProgressCallback, Workflow
 from swarmbus.operations.path_arguments import StrPath, to_absolute_paths
+from swarmbus.releases.workflows.deploy import AS_BEFORE, DeployResult, create_api_deployment
+from swarmbus.releases.workflows.stack.options import DeployOptions
 
 
 def _check_rollback(rollback: bool | str, *, has_other_options: bool) -> None:

@@ -19,7 +19,6 @@ from swarmbus.features.applications.workflows.build_inputs import (
 from swarmbus.features.applications.workflows.checks.allowed_hosts import append_host
 from swarmbus.features.applications.workflows.derived_variables import fetch_derivations, find_site_service
 from swarmbus.features.applications.workflows.settings import change_settings
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment, in_turn
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT
 from swarmbus.kit.model.networking.ingress import ANY, get_acme_hosts_by_secret, get_routed_hostnames
@@ -34,6 +33,7 @@ from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes
 from swarmbus.operations.variables_record import AppVariables, fetch_variables, store_changes
+from swarmbus.releases.workflows.deploying.deployment import Deployment, in_turn
 
 
 async def fetch_site(context: Context, app: str) -> Service:

@@ -13,18 +13,10 @@ from typing import Final
 from swarmbus.features.applications.core.declared_paths import parse_paths
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.build_inputs import check_build_inputs
-from swarmbus.features.releases.records import ReleaseState, ReleaseStep, find_current_release
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import (
-    Planned,
-    can_release,
-    check_planned,
-    predict_release,
-    release_changes,
-)
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
+from swarmbus.kit.model.releases.records import ReleaseState, ReleaseStep, find_current_release
 from swarmbus.kit.model.security.app_sharing import names_loopback_server
 from swarmbus.kit.model.storage.app_directories import PATH_VARIABLES, PERSISTENT_PATHS
 from swarmbus.kit.model.validation.list_limits import LONG_LISTS
@@ -52,6 +44,14 @@ from swarmbus.operations.variables_record import (
     apply_changes,
     fetch_variables,
     store_changes,
+)
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.deploying.variable_changes import (
+    Planned,
+    can_release,
+    check_planned,
+    predict_release,
+    release_changes,
 )
 
 VARIABLE_BYTES_MAX: Final = (128 << 10) - 1

@@ -13,12 +13,9 @@ from swarmbus.client.images import with_image
 from swarmbus.features.applications.core.promotion import Processes, list_missing_paths, promote_processes, with_build
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
 from swarmbus.features.applications.workflows.build_inputs import check_promoted_inputs
-from swarmbus.features.releases.build_records import BuildRecord, pack_build
-from swarmbus.features.releases.records import ReleasePlan, ReleaseState, find_current_release
-from swarmbus.features.releases.workflows.deploying.build_release import release_build
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.stack.build_history import save_builds
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
+from swarmbus.kit.model.releases.build_records import BuildRecord, pack_build
+from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseState, find_current_release
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, split_image
 from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND, is_app_process
@@ -29,6 +26,9 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import copy_image_to_stack
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.releases.workflows.deploying.build_release import release_build
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.stack.build_history import save_builds
 
 
 async def promote_app(deployment: Deployment, source: str, target: str) -> None:

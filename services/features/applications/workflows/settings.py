@@ -7,11 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from swarmbus.features.releases.records import ReleasePlan, find_current_release
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment, in_turn
-from swarmbus.features.releases.workflows.deploying.process_changes import plan_process_changes, release_process_changes
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import ReleasePlan, find_current_release
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas, with_replica_range
@@ -21,6 +19,8 @@ from swarmbus.operations import variables_record
 from swarmbus.operations.app_processes import apply_record_changes, list_lasting_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import AUTO, ServiceSize, list_spec_notices, with_forced_update
+from swarmbus.releases.workflows.deploying.deployment import Deployment, in_turn
+from swarmbus.releases.workflows.deploying.process_changes import plan_process_changes, release_process_changes
 
 
 @in_turn

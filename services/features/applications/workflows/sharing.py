@@ -14,9 +14,6 @@ from msgspec.structs import replace
 from swarmbus.client.images import with_image
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.features.applications.core.sharing import list_obstacles, put_objects, select_database_objects
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment, in_turn
-from swarmbus.features.releases.workflows.deploying.sharing import release_sharing
-from swarmbus.features.releases.workflows.planning.providers import StackState, restore_attachments
 from swarmbus.kit.errors import Conflict, FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import CheckDeploymentRequest
@@ -40,6 +37,9 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import copy_image_to_stack
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services
 from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.releases.workflows.deploying.deployment import Deployment, in_turn
+from swarmbus.releases.workflows.deploying.sharing import release_sharing
+from swarmbus.releases.workflows.planning.providers import StackState, restore_attachments
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import build_default_network
 

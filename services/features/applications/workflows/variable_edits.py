@@ -17,12 +17,10 @@ import msgspec
 from swarmbus.client.client import Client
 from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.build_inputs import check_build_inputs
-from swarmbus.features.releases.records import PlanAction
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.turns import find_blocking_release
 from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges, is_app_process
@@ -31,6 +29,8 @@ from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import AppVariables, add_variables, apply_changes, fetch_variables
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.deploying.turns import find_blocking_release
 
 
 class Variable(Value, frozen=True, kw_only=True):

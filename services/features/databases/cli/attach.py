@@ -20,11 +20,11 @@ from swarmbus.features.databases.core.variable_templates import parse_templates
 from swarmbus.kit.errors import SwarmError
 
 if TYPE_CHECKING:
-    from swarmbus.features.releases.workflows.deploying.deployment import Deployment
+    from swarmbus.releases.workflows.deploying.deployment import Deployment
 
 
 def _add_detach_arguments(parser: CommandParser) -> None:
-    from swarmbus.features.releases.cli.stack import add_deploy_wait_flags  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.cli.stack.stack import add_deploy_wait_flags  # noqa: PLC0415 - see the module's docstring
 
     parser.add_argument("database", metavar="DATABASE", help="name of the database")
     parser.add_argument("app", metavar="APP", help="name of an application, a stack, or one service")
@@ -54,11 +54,11 @@ async def choose_stack(context: Context, flags: argparse.Namespace) -> str | Non
 
 
 async def attach_new_database(context: Context, name: str, app: str, env: Sequence[str]) -> CommandExitCode:
+    from swarmbus.cli.stack.deploy_command import FailurePrinter  # noqa: PLC0415 - see the module's docstring
     from swarmbus.features.databases.workflows.attachments import attach_database  # noqa: PLC0415 - see the module's docstring
-    from swarmbus.features.releases.cli.deploy_command import FailurePrinter  # noqa: PLC0415 - see the module's docstring
-    from swarmbus.features.releases.records import ReleaseState  # noqa: PLC0415 - see the module's docstring
-    from swarmbus.features.releases.workflows.deploying.deployment import Deployment  # noqa: PLC0415 - see the module's docstring
-    from swarmbus.features.releases.workflows.stack.options import DeployOptions  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.kit.model.releases.records import ReleaseState  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.releases.workflows.deploying.deployment import Deployment  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.releases.workflows.stack.options import DeployOptions  # noqa: PLC0415 - see the module's docstring
 
     flags = "".join(f" --env {shlex.quote(each)}" for each in env)
     hint = f"database {name} was created; to attach it, run `swarmctl db attach {name} {app}{flags}`"
@@ -108,8 +108,8 @@ async def _detach(context: Context, flags: argparse.Namespace) -> CommandExitCod
 async def _release(
     context: Context, flags: argparse.Namespace, change: Callable[[Deployment], Awaitable[bool]]
 ) -> CommandExitCode:
-    from swarmbus.features.releases.cli.deploy_command import create_deployment  # noqa: PLC0415 - see the module's docstring
-    from swarmbus.features.releases.workflows.stack.options import DeployOptions  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.cli.stack.deploy_command import create_deployment  # noqa: PLC0415 - see the module's docstring
+    from swarmbus.releases.workflows.stack.options import DeployOptions  # noqa: PLC0415 - see the module's docstring
 
     deployment = create_deployment(context, flags, DeployOptions(), is_app=True)
     if not await change(deployment):

@@ -8,9 +8,9 @@ from importlib.resources import files
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import argument
-from swarmbus.features.releases.core.database_needs import RECIPE_KINDS
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.syntax.image_names import is_stack_name
+from swarmbus.releases.core.database_needs import RECIPE_KINDS
 
 
 @declare_command(

@@ -21,13 +21,13 @@ from swarmbus.features.databases.workflows.attachments import check_running, fet
 from swarmbus.features.databases.workflows.changes import Change, store_change, store_new_database
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks
 from swarmbus.features.databases.workflows.stack_plan import list_written_objects
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed, DatabaseSetup, KnownDatabase
-from swarmbus.features.releases.workflows.planning.providers import DatabaseSetupPlan, StackState
 from swarmbus.kit.errors import Conflict, InvalidArgument
 from swarmbus.kit.model.attachments import AttachmentRequest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.context import Context
+from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed, DatabaseSetup, KnownDatabase
+from swarmbus.releases.workflows.planning.providers import DatabaseSetupPlan, StackState
 from swarmbus.spec.stack.file import StackFile
 
 _ENGINES: Final = {DatabaseKind.POSTGRES: Engine.POSTGRES, DatabaseKind.REDIS: Engine.VALKEY}

@@ -17,10 +17,6 @@ from swarmbus.features.databases.core.definitions import get_app_secret_name
 from swarmbus.features.databases.core.specs import read_database
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
-from swarmbus.features.releases.workflows.deploying.variable_changes import can_release, check_planned, release_changes
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.attachments import Attachment, AttachmentRequest, parse_requests
@@ -40,6 +36,10 @@ from swarmbus.operations.variables_record import (
     fetch_variables,
     update_variables,
 )
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.deploying.variable_changes import can_release, check_planned, release_changes
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 
 
 class Target(NamedTuple):

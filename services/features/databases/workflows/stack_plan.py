@@ -40,7 +40,6 @@ from swarmbus.features.databases.workflows.runtimes import (
     get_lock,
     resolve_database_image,
 )
-from swarmbus.features.releases.workflows.planning.providers import ProviderPlan, StackState
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.model.attachments import Attachment, AttachmentRequest
 from swarmbus.kit.model.ids import NetworkId, SecretId
@@ -60,6 +59,7 @@ from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.variables_record import apply_changes, update_variables
+from swarmbus.releases.workflows.planning.providers import ProviderPlan, StackState
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

@@ -17,10 +17,6 @@ from typing import Final
 
 from swarmbus.features.recovery.core.plan_placement import list_usable_nodes
 from swarmbus.features.recovery.core.progress import Remark, SiteResult, Verification, describe_host_path
-from swarmbus.features.releases.core.rollout.limits import get_deadline, list_checked_ports
-from swarmbus.features.releases.records import ReleasePlan
-from swarmbus.features.releases.workflows.rollout.checks_part import ReleaseChecksPart
-from swarmbus.features.releases.workflows.rollout.http_check import check_port_once
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.liveness import is_task_serving
@@ -29,6 +25,7 @@ from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.port_responses import GUESS_TIMEOUT_S, RESPONSE_TIMEOUT_S, RETRY_S, HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress, choose_node, has_tls_port, list_published_addresses
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.remedy import host_script, swarmctl
 from swarmbus.kit.model.status.status_reasons import get_status_reason
@@ -38,6 +35,9 @@ from swarmbus.kit.runtime.polling import Poll
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations import http_requests
 from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.releases.core.rollout.limits import get_deadline, list_checked_ports
+from swarmbus.releases.workflows.rollout.checks_part import ReleaseChecksPart
+from swarmbus.releases.workflows.rollout.http_check import check_port_once
 
 CONCURRENT_CHECKS_MAX: Final = 16
 START_TIMEOUT_S: Final = 3600.0

@@ -18,7 +18,6 @@ from swarmbus.cli.framework.parser import (
     UsageError,
     add_boolean_flag,
 )
-from swarmbus.features.releases.core.verify_settings import parse_check_path
 from swarmbus.features.swarm_migration.cli.output import ImportPrinter
 from swarmbus.features.swarm_migration.core.firewalls import ALLOW_FLAG
 from swarmbus.features.swarm_migration.core.migration_plan import DISCARD_FLAG
@@ -30,6 +29,7 @@ from swarmbus.features.swarm_migration.workflows.reporting import Outcome
 from swarmbus.features.swarm_migration.workflows.source import DOCKER_SOCKET, UNIX, DockerSwarm
 from swarmbus.features.swarm_migration.workflows.stack_move import MoveOptions, StackMove
 from swarmbus.kit.model.parsing import parse_duration_s, parse_optional
+from swarmbus.kit.model.releases.verify_settings import parse_check_path
 from swarmbus.kit.model.status.remedy import host_command, suggest
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.operations.stored.progress import record_progress

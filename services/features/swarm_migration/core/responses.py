@@ -8,8 +8,6 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout.limits import get_deadline, list_checked_ports
-from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState, DockerTaskState, ManagerHost
 from swarmbus.features.swarm_migration.core.standby import OldService
@@ -18,8 +16,10 @@ from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Endpoint, Service
 from swarmbus.kit.model.port_responses import HttpResult, Reach
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import PublishMode
+from swarmbus.releases.core.rollout.limits import get_deadline, list_checked_ports
 
 HOSTS_MAX: Final = 3
 """The number of hosts on which a port is tried."""

@@ -16,11 +16,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.releases.core.rollout.limits import WATCH_S
-from swarmbus.features.releases.records import ReleasePlan
-from swarmbus.features.releases.workflows.rollout.adoption import roll_out_specs
-from swarmbus.features.releases.workflows.rollout.failure_reports import describe_exit
-from swarmbus.features.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.features.swarm_migration.core import responses, standby
 from swarmbus.features.swarm_migration.core.data_locations import list_written
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
@@ -50,6 +45,7 @@ from swarmbus.kit.messages.deployments import CheckDeploymentRequest
 from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.port_responses import BASELINE_TIMEOUT_S, RESPONSE_TIMEOUT_S, Reach
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
@@ -61,6 +57,10 @@ from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
+from swarmbus.releases.core.rollout.limits import WATCH_S
+from swarmbus.releases.workflows.rollout.adoption import roll_out_specs
+from swarmbus.releases.workflows.rollout.failure_reports import describe_exit
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
 
 POLL_S: Final = 0.25
 WAIT_S: Final = 300.0

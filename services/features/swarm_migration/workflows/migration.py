@@ -8,7 +8,6 @@ from collections.abc import Collection, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.features.releases.workflows.rollout.adoption import record_migration
 from swarmbus.features.swarm_migration.core import changes, firewalls, images, migration_plan, trust
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.docker_specs import Ids
@@ -34,6 +33,7 @@ from swarmbus.kit.model.security.registry_logins import get_login, is_same_regis
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.stacks import list_secrets_and_configs
 from swarmbus.operations.stored.progress import ProgressRecorder
+from swarmbus.releases.workflows.rollout.adoption import record_migration
 from swarmbus.spec.registry import add_registry_auth
 
 

@@ -9,7 +9,6 @@ from functools import partial
 from typing import Final
 
 from swarmbus.client.client import Client
-from swarmbus.features.releases.workflows.rollout.http_check import check_port_once
 from swarmbus.features.swarm_migration.core.responses import PortCheck, list_failures
 from swarmbus.features.swarm_migration.workflows.reporting import VerificationFailed
 from swarmbus.kit.errors import FailedPrecondition
@@ -17,6 +16,7 @@ from swarmbus.kit.model.port_responses import RESPONSE_TIMEOUT_S, RETRY_S, HttpR
 from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.operations import http_requests
 from swarmbus.operations.context import Context
+from swarmbus.releases.workflows.rollout.http_check import check_port_once
 
 CONNECT_TIMEOUT_S: Final = 3.0
 _READ_BYTES: Final = 4096

@@ -7,14 +7,14 @@ from contextlib import contextmanager
 
 from msgspec import Struct
 
-from swarmbus.features.releases.core.verify_settings import DEFAULT_PATH
-from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.steps import ImportStep
 from swarmbus.features.swarm_migration.workflows.reporting import ImportObserver
 from swarmbus.features.swarm_migration.workflows.source import DockerSwarm
 from swarmbus.kit.model.objects import get_stack_name
+from swarmbus.kit.model.releases.records import ReleasePlan
+from swarmbus.kit.model.releases.verify_settings import DEFAULT_PATH
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import find_public_hosts

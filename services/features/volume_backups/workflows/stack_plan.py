@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
-from swarmbus.features.releases.records import PlanAction
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, KEY
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination
 from swarmbus.features.volume_backups.spec.options import BackupOptions
@@ -15,6 +14,7 @@ from swarmbus.features.volume_backups.workflows.stack_jobs import encode_backups
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import Secret, Service
+from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.specs import Annotations, Replicated, SecretReference, SecretSpec, ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import (

@@ -6,7 +6,7 @@ depends on what the two services run:
 - Two database servers on one data directory always corrupt it. The leader rejects that (``local_volumes/writers.py``),
   and a node never starts the second one (``agent/core/volume_locks.py``).
 - Two services with the same program and mount target may be one service under two names. That is a warning, unless a
-  deployment shows that it is a rename (``features/releases/workflows/planning/handovers.py``).
+  deployment shows that it is a rename (``releases/workflows/planning/handovers.py``).
 - Different programs share on purpose.
 
 A mount that is read-only or has ``volume-pin=no`` isn't subject to any of these rules.

@@ -17,15 +17,15 @@ from swarmbus.cli.framework.parser import (
     add_format_flags,
     argument,
 )
+from swarmbus.cli.stack.deploy_command import create_deployment
+from swarmbus.cli.stack.stack import add_deploy_wait_flags
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.features.applications.workflows import domains
 from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild
 from swarmbus.features.applications.workflows.domain_status import DomainStatus, list_domains
-from swarmbus.features.releases.cli.deploy_command import create_deployment
-from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.model.workloads.app_domains import is_in_maintenance
+from swarmbus.releases.workflows.stack.options import DeployOptions
 
 _DNS_PROBLEMS = {
     "missing": "has no DNS record",

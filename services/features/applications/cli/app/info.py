@@ -19,9 +19,9 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.app_info import AppInfo, fetch_app_info, list_apps
-from swarmbus.features.releases.core.commits import format_commit
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.actors import format_actor
+from swarmbus.kit.model.releases.commits import format_commit
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 
 HEADER = ("NAME", "STATUS", "URL", "PROCESSES", "RELEASE", "COMMIT")

@@ -13,12 +13,12 @@ from swarmbus.cli.framework.parser import (
     argument,
     repeatable_flag,
 )
+from swarmbus.cli.stack.deploy_command import create_deployment
+from swarmbus.cli.stack.stack import add_deploy_wait_flags
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
-from swarmbus.features.releases.cli.deploy_command import create_deployment
-from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.operations.scaling import parse_service_size
+from swarmbus.releases.workflows.stack.options import DeployOptions
 
 
 @declare_command(

@@ -8,11 +8,11 @@ from functools import partial
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
+from swarmbus.cli.stack.deploy_command import create_deployment
+from swarmbus.cli.stack.stack import add_deploy_wait_flags
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
-from swarmbus.features.releases.cli.deploy_command import create_deployment
-from swarmbus.features.releases.cli.stack import add_deploy_wait_flags
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.operations.admin_only import describe_operator_access
+from swarmbus.releases.workflows.stack.options import DeployOptions
 
 
 @declare_command(

@@ -23,7 +23,6 @@ from swarmbus.features.applications.cluster_builds.dockerfile.context_files impo
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult, DockerfileJob
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.messages import BuildKind, BuildNeeds
-from swarmbus.features.releases.workflows.planning.build import DockerfileBuild
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.objects import get_spec_stack
@@ -31,6 +30,7 @@ from swarmbus.kit.model.text import format_names
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.platforms import list_eligible_nodes
 from swarmbus.operations.images.push import PushedImage, build_cluster_image_reference
+from swarmbus.releases.workflows.planning.build import DockerfileBuild
 from swarmbus.spec.stack.build import DockerfileOptions
 from swarmbus.spec.text_files import read_user_file
 

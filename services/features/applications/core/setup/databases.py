@@ -18,14 +18,14 @@ from swarmbus.features.applications.core.setup.model import AppState, SetupItem,
 from swarmbus.features.applications.detection.needs.data_risks import is_remote_address, list_address_variables
 from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
-from swarmbus.features.releases.core.database_needs import (
+from swarmbus.kit.model.storage.app_directories import is_covered
+from swarmbus.releases.core.database_needs import (
     RECIPE_KINDS,
     DatabaseKind,
     DatabaseNeed,
     DatabaseSetup,
     KnownDatabase,
 )
-from swarmbus.kit.model.storage.app_directories import is_covered
 
 ENGINE_NAMES: Final = {
     DatabaseKind.POSTGRES: "PostgreSQL",

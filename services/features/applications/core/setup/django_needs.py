@@ -21,7 +21,7 @@ from swarmbus.features.applications.detection.python import (
     OVERRIDE_VARIABLE,
     WHITENOISE_VARIABLE,
 )
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed
 
 TRIAL_HOST: Final = "trial.invalid"
 _SOURCE: Final = "the Django configuration"

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.core.fixable import Fixable
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseSetup, KnownDatabase
+from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseSetup, KnownDatabase
 
 FIXABLE_DATABASES: Final = {DatabaseKind.POSTGRES: Fixable.POSTGRES, DatabaseKind.REDIS: Fixable.REDIS}
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.detection.needs.model import VariableNeed
-from swarmbus.features.releases.core.database_needs import DatabaseNeed
 from swarmbus.kit.model.security.generated_secrets import SecretFormat
+from swarmbus.releases.core.database_needs import DatabaseNeed
 
 APP_NAME: Final = "<application>"
 """Stands for the application's name in a warning, because the readers don't know it."""

@@ -18,7 +18,7 @@ from swarmbus.features.applications.detection.manifests.model import APP_NAME, D
 from swarmbus.features.applications.detection.manifests.site_address import find_address_need
 from swarmbus.features.applications.detection.needs.model import VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.variable_names import is_variable_name
-from swarmbus.features.releases.core.database_needs import DatabaseKind
+from swarmbus.releases.core.database_needs import DatabaseKind
 
 RENDER_YAML: Final = "render.yaml"
 CHECKOUT: Final = "/opt/render/project/src"

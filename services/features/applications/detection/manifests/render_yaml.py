@@ -49,10 +49,10 @@ from swarmbus.features.applications.detection.node import PACKAGE_JSON
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
 from swarmbus.features.applications.detection.source_tree import find_source_files, read_optional_text
 from swarmbus.features.applications.detection.static_site import format_serve_command
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.security.generated_secrets import SecretFormat
 from swarmbus.kit.model.syntax.cron import parse_cron
+from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed
 from swarmbus.spec.text_files import read_user_file
 
 _SERVICES_MAX: Final = 30

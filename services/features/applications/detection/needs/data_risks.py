@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from swarmbus.features.releases.core.database_needs import DatabaseNeed
+from swarmbus.releases.core.database_needs import DatabaseNeed
 
 DESTRUCTIVE_TERMS: Final = (
     r"reset|force|fresh|refresh|drop\w*|down|downgrade|zero|undo|redo|revert|rollback|seed\w*|loaddata|truncate|wipe"

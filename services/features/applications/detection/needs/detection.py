@@ -16,7 +16,7 @@ from swarmbus.features.applications.detection.needs.variable_names import classi
 from swarmbus.features.applications.detection.node import read_node_package
 from swarmbus.features.applications.detection.source_tree import read_source_text
 from swarmbus.features.applications.detection.static_site import is_static_site
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed
 
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: r"psycopg.*|asyncpg|pg8000|pg|pg-promise|(?:.*/)?postgres(?:ql)?|jackc/pgx|lib/pq",

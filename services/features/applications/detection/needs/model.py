@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import NamedTuple
 
-from swarmbus.features.releases.core.database_needs import DatabaseKind, DatabaseNeed
+from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed
 
 
 class VariableRole(StrEnum):

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.detection.needs.model import VariableNeed, VariableRole
-from swarmbus.features.releases.core.database_needs import DatabaseKind
+from swarmbus.releases.core.database_needs import DatabaseKind
 
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,127}")
 _PLATFORM_VARIABLE: Final = re.compile(

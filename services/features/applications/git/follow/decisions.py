@@ -22,8 +22,8 @@ from swarmbus.features.applications.core.follow_messages import (
     FollowState,
 )
 from swarmbus.features.applications.git.follow.records import Attempt, Follow
-from swarmbus.features.releases.records import Release, ReleaseState, find_current_release
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.releases.records import Release, ReleaseState, find_current_release
 
 RETRY_DELAYS_S: Final = (15.0, 60.0, 240.0)
 _INTERRUPTED: Final = FollowerResult(job_id="", error="the follower stopped during the deployment", is_retryable=True)

@@ -16,11 +16,11 @@ from swarmbus.features.applications.git.follow import decisions, provisioning
 from swarmbus.features.applications.git.follow.records import FOLLOWS, Follow, Proposal, list_app_services, list_follows
 from swarmbus.features.applications.git.follow.settings import merge_settings
 from swarmbus.features.applications.git.follow.status import Contact, Contacts, build_status
-from swarmbus.features.releases.records import Release, decode_releases, get_release_stack
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.releases.records import Release, decode_releases, get_release_stack
 from swarmbus.kit.model.security.users import UserRole, parse_caller_name
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import TaskState

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from swarmbus.client.client import call_method, send_write
 from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.workflows.sharing import share_app
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment
 from swarmbus.kit.errors import Conflict, DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.firewall.report import find_firewall_block, format_open_command, is_command_persistent
 from swarmbus.kit.model.objects import Node
@@ -24,6 +23,7 @@ from swarmbus.kit.model.states import Protocol, Role
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
+from swarmbus.releases.workflows.deploying.deployment import Deployment
 
 TIMEOUT_S: Final = 360.0
 SLOW_S: Final = 15.0

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.workflows.checks.settings_check import fetch_host_advice
-from swarmbus.features.releases.core.rollout.events import SettingsTarget
-from swarmbus.features.releases.records import ReleasePlan
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.operations.context import Context
+from swarmbus.releases.core.rollout.events import SettingsTarget
 
 
 async def list_host_hints(context: Context, target: SettingsTarget, host: str, plan: ReleasePlan) -> list[str]:

@@ -8,9 +8,9 @@ from typing import Final
 from swarmbus.features.applications.core.log_errors import has_failed_migration
 from swarmbus.features.applications.core.log_hints import LINE_LENGTH_MAX, list_log_hints
 from swarmbus.features.applications.detection.procfile import extract_shell_line
-from swarmbus.features.releases.records import HintScope
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.liveness import is_task_serving
+from swarmbus.kit.model.releases.records import HintScope
 from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.context import Context

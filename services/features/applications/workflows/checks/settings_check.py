@@ -15,15 +15,15 @@ from swarmbus.features.applications import programs
 from swarmbus.features.applications.core import app_settings
 from swarmbus.features.applications.core.app_settings import EffectiveSettings, SettingsAdvice
 from swarmbus.features.applications.workflows.checks.error_pages import fetch_debug_page
-from swarmbus.features.releases.core.rollout.events import SettingsTarget
-from swarmbus.features.releases.records import HintScope, SettingsReport
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.port_responses import can_request
+from swarmbus.kit.model.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
+from swarmbus.releases.core.rollout.events import SettingsTarget
 
 TIMEOUT_S: Final = 60.0
 _PAGE_TIMEOUT_S: Final = 10.0

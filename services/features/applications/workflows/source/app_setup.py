@@ -37,13 +37,6 @@ from swarmbus.features.applications.workflows.source.setup_state import (
     fetch_app_state,
     fetch_last_offer,
 )
-from swarmbus.features.releases.workflows.deploying.deployment import SourceDeploySettings
-from swarmbus.features.releases.workflows.planning.admission import admit_plan
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
-from swarmbus.features.releases.workflows.planning.providers import StackState, load_setup_provider
-from swarmbus.features.releases.workflows.previews.hostnames import check_hostnames
-from swarmbus.features.releases.workflows.previews.ttl import with_expiry
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import (
     Conflict,
     FailedPrecondition,
@@ -64,6 +57,13 @@ from swarmbus.operations.confinement import check_nodes_can_confine, confine_nat
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services, record_expiry
 from swarmbus.operations.variables_record import AppVariables, add_variables, apply_changes, update_variables
+from swarmbus.releases.workflows.deploying.deployment import SourceDeploySettings
+from swarmbus.releases.workflows.planning.admission import admit_plan
+from swarmbus.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.releases.workflows.planning.providers import StackState, load_setup_provider
+from swarmbus.releases.workflows.previews.hostnames import check_hostnames
+from swarmbus.releases.workflows.previews.ttl import with_expiry
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 

@@ -28,14 +28,13 @@ from swarmbus.features.applications.workflows.source.declared_commands import (
 from swarmbus.features.applications.workflows.source.declared_variables import add_declared_variables
 from swarmbus.features.applications.workflows.source.manifest_adoption import fetch_adoption, with_manifest_label
 from swarmbus.features.applications.workflows.source.stack_files import default_stack_name
-from swarmbus.features.releases.records import HintScope
-from swarmbus.features.releases.workflows.planning.providers import StackState
 from swarmbus.kit.errors import (
     InvalidArgument,
     PermissionDenied,
 )
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import HintScope
 from swarmbus.kit.model.security.generated_secrets import select_trusted_specs
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
@@ -54,6 +53,7 @@ from swarmbus.operations.confinement import confine_native_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import fetch_variables, with_used_variables
+from swarmbus.releases.workflows.planning.providers import StackState
 from swarmbus.spec.stack.file import StackFile
 
 _NO_LOCAL_DOCKER = "the docker command is not installed on this computer, and --build cluster is not set"

@@ -16,10 +16,10 @@ from swarmbus.features.applications.detection.needs.detection import detect_need
 from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
 from swarmbus.features.applications.detection.procfile import BUILD, PROCFILE, DeclaredCommands, read_build_command
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
-from swarmbus.features.releases.core.database_needs import DatabaseKind
 from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND
 from swarmbus.operations.variables_record import AppVariables
+from swarmbus.releases.core.database_needs import DatabaseKind
 
 
 def define_manifest_app(manifest: AppManifest) -> AppDefinition:

@@ -34,14 +34,6 @@ from swarmbus.features.applications.workflows.source.app_stack_file import (
 from swarmbus.features.applications.workflows.source.persistent_paths import apply_persistent_paths
 from swarmbus.features.applications.workflows.source.stack_files import default_stack_name, read_declared_name
 from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
-from swarmbus.features.releases.records import HintScope, Release, ReleaseState
-from swarmbus.features.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
-from swarmbus.features.releases.workflows.deploying.repeated_notices import select_new_notices
-from swarmbus.features.releases.workflows.planning.build import Programs
-from swarmbus.features.releases.workflows.planning.plan import DeploymentPlan
-from swarmbus.features.releases.workflows.rollback.rollback import roll_back_stack
-from swarmbus.features.releases.workflows.rollback.rollback_target import report_rejection
-from swarmbus.features.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 from swarmbus.kit.errors import (
     Conflict,
     FailedPrecondition,
@@ -50,12 +42,20 @@ from swarmbus.kit.errors import (
     SwarmError,
 )
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.records import HintScope, Release, ReleaseState
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_app_process
 from swarmbus.kit.runtime.text_files import reading_only_from
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import check_stack_name, guess_stack_name, list_stack_services
+from swarmbus.releases.workflows.deploying.deployment import Deployment, SourceDeploySettings
+from swarmbus.releases.workflows.deploying.repeated_notices import select_new_notices
+from swarmbus.releases.workflows.planning.build import Programs
+from swarmbus.releases.workflows.planning.plan import DeploymentPlan
+from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.releases.workflows.rollback.rollback_target import report_rejection
+from swarmbus.releases.workflows.stack.options import DeployOptions, load_stack, read_stack_file
 from swarmbus.spec.stack.file import StackFile
 
 _LISTED_MAX: Final = 5

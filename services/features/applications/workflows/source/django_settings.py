@@ -24,8 +24,6 @@ from swarmbus.features.applications.detection.needs.model import AppNeeds
 from swarmbus.features.applications.detection.procfile import find_packages_process
 from swarmbus.features.applications.detection.source_tree import find_source_files
 from swarmbus.features.applications.workflows.checks.settings_check import parse_probe_output
-from swarmbus.features.releases.workflows.planning.build import SourceBuild
-from swarmbus.features.releases.workflows.stack.options import DeployOptions
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.chosen_port import find_site
@@ -33,6 +31,8 @@ from swarmbus.operations.confinement import confine_native_processes
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.variables_record import AppVariables
+from swarmbus.releases.workflows.planning.build import SourceBuild
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import StackFile
 
 _NOT_LOADED: Final = "warning: Django's settings failed to load before the build, so the setup may be incomplete"

@@ -16,7 +16,6 @@ from typing import Final, NamedTuple
 from swarmbus.features.applications.detection.manifests.app_json import APP_JSON
 from swarmbus.features.applications.detection.manifests.model import APP_NAME, AppManifest
 from swarmbus.features.applications.detection.manifests.reader import MANIFEST_FILES, read_app_manifest
-from swarmbus.features.releases.workflows.rollback.rollback_target import has_only_failed
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.spec_edits import add_labels
@@ -25,6 +24,7 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import select_most_trusted
 from swarmbus.operations.context import Context
+from swarmbus.releases.workflows.rollback.rollback_target import has_only_failed
 
 MANIFEST_LABEL: Final = "swarmctl.manifest"
 """The label with the name of the adopted manifest, and a digest of the warnings that were shown for it.

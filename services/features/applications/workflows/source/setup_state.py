@@ -12,8 +12,6 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.core.setup.databases import ENGINE_NAMES
 from swarmbus.features.applications.core.setup.model import AppState
-from swarmbus.features.releases.workflows.planning.providers import StackState, load_setup_provider
-from swarmbus.features.releases.workflows.rollback.rollback_target import has_only_failed
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, list_hostnames
@@ -33,6 +31,8 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_visible_volumes
 from swarmbus.operations.reachability import find_public_hosts
+from swarmbus.releases.workflows.planning.providers import StackState, load_setup_provider
+from swarmbus.releases.workflows.rollback.rollback_target import has_only_failed
 from swarmbus.spec.stack.file import StackFile
 
 _ASSIGNMENT: Final = re.compile(r"(?<![^\s;&])([A-Z_][A-Z0-9_]*)=(\S*)")

@@ -1,0 +1,1 @@
+"""Plans, applies, verifies, and rolls back deployments. See README.md."""

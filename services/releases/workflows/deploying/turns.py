@@ -1,0 +1,85 @@
+"""Makes the changes to a stack wait their turn, so that each is planned from, and can return to, a verified version.
+
+A command waits until no release is in progress, notes the latest one, and then plans. The leader rejects the plan if
+another release has started since (``ReleasePlan.follows``), and the command waits and plans again.
+
+Nothing waits for a release that awaits a promotion, because only a user ends that. A rollback never waits, because it
+cancels the release in progress.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import count
+from typing import Final
+
+from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, PermissionDenied, SwarmError
+from swarmbus.kit.model.releases.records import Release, ReleaseState, get_latest_number
+from swarmbus.kit.model.releases.remedies import suggest_rollback
+from swarmbus.kit.model.status.issues import SAFE_MODE_ID
+from swarmbus.operations.context import Context
+
+TURNS_MAX: Final = 100
+POLL_S: Final = 0.5
+_POLLS_PER_SAFE_MODE_CHECK: Final = 20
+
+
+def find_blocking_release(history: Sequence[Release], *, is_deployment: bool) -> Release | None:
+    """Return the release that a change waits for. Until one has succeeded, a deployment has no version to protect."""
+    if is_deployment and not any(release.state is ReleaseState.SUCCEEDED for release in history):
+        return None
+    for release in reversed(history):
+        if release.state.is_running:
+            return release
+        if release.restores:  # An earlier release can still watch its one-time jobs, but changes nothing else.
+            break
+    return None
+
+
+def may_plan_again(history: Sequence[Release], follows: int) -> bool:
+    """Return whether other changes got ahead of a command. It must not undo a rollback, or the stack's removal."""
+    newer = [release for release in history if release.number > follows]
+    return bool(newer) and not any(release.restores for release in newer)
+
+
+async def wait_for_turn(context: Context, stack: str, timeout_s: float | None, *, is_deployment: bool) -> int:
+    """Return the number of the stack's latest release, once a change may follow it."""
+    started_at = context.clock.monotonic()
+    announced = 0
+    polls = count()
+    while True:
+        try:
+            history = await context.client.releases.list(stack)
+        except InvalidArgument, PermissionDenied:  # The change itself explains why the user can't have this stack.
+            return 0
+        blocking = find_blocking_release(history, is_deployment=is_deployment)
+        if blocking is None or (next(polls) % _POLLS_PER_SAFE_MODE_CHECK == 0 and await _is_in_safe_mode(context)):
+            return get_latest_number(history)
+        if blocking.number != announced:
+            announced = blocking.number
+            context.output.on_interrupt = "interrupted: no service was changed"
+            context.output.print_to_stderr(_describe_wait(blocking, history))
+        if timeout_s is not None and context.clock.monotonic() - started_at >= timeout_s:
+            context.output.on_interrupt = ""
+            raise DeadlineExceeded(
+                f"release {blocking.number} of {stack} is still in progress, so nothing was changed",
+                hint=f"try again when `swarmctl stack history {stack}` shows its outcome",
+            )
+        await asyncio.sleep(POLL_S)
+
+
+def _describe_wait(blocking: Release, history: Sequence[Release]) -> str:
+    text = f"waiting for release {blocking.number} of {blocking.stack}, which is in progress"
+    verified = [release for release in history if release.state is ReleaseState.SUCCEEDED and release.can_restore]
+    if not verified or blocking.is_partial:
+        return text
+    return f"{text}; to cancel it, run {suggest_rollback(blocking.stack, is_app=False, to=verified[-1].number)}"
+
+
+async def _is_in_safe_mode(context: Context) -> bool:
+    """Return whether the leader runs no releases, so that the one in progress would never end."""
+    with suppress(SwarmError):
+        return any(issue.id == SAFE_MODE_ID for issue in await context.client.issues.list())
+    return False

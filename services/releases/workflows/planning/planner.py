@@ -1,0 +1,371 @@
+"""Builds the plan of a deployment from one snapshot of the cluster.
+
+The digests of built images and the IDs of new objects aren't known at planning time. ``Planner.refresh_plan`` and
+``apply.apply_stack_resources`` fill them in later. A plan is rebuilt only if it is out of date.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from swarmbus.client.services import fetch_listed_statuses
+from swarmbus.kit import errors
+from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.messages.deployments import (
+    PlannedConfig,
+)
+from swarmbus.kit.model.networking import port_policies
+from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service
+from swarmbus.kit.model.releases.records import PlanAction, concurrent_change_error
+from swarmbus.kit.model.releases.verify_settings import find_unverifiable_paths
+from swarmbus.kit.model.retained_objects import describe_retained_objects
+from swarmbus.kit.model.security.admin_only import AdminOnly
+from swarmbus.kit.model.security.generated_secrets import retain_generated_secrets, select_trusted_specs
+from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
+from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME
+from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, VARIABLES_LABEL, is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, with_chosen_port
+from swarmbus.kit.model.workloads.persistent_paths import get_sharing_key, name_directories, with_directory
+from swarmbus.kit.model.workloads.service_size import is_same_size
+from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
+from swarmbus.operations.admin_only import check_login_services, fetch_admin_only
+from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
+from swarmbus.operations.context import Context
+from swarmbus.operations.images.resolution import resolve_image_digests
+from swarmbus.operations.scaling import list_scaling_warnings
+from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
+from swarmbus.operations.variables_record import (
+    AppVariables,
+    add_settings,
+    add_variables,
+    check_used_variables,
+    fetch_variables,
+    get_pending_changes,
+    with_used_variables,
+)
+from swarmbus.releases.core.unresolvable_names import find_unresolvable_names
+from swarmbus.releases.workflows.planning.admission import admit_plan
+from swarmbus.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
+from swarmbus.releases.workflows.planning.build import predict_builds
+from swarmbus.releases.workflows.planning.drift import find_manual_changes
+from swarmbus.releases.workflows.planning.dropped_settings import check_dropped_settings
+from swarmbus.releases.workflows.planning.handovers import check_unlisted_writers, fetch_volume_notices
+from swarmbus.releases.workflows.planning.order import (
+    create_login_services_late,
+    find_release_job,
+    order_steps,
+)
+from swarmbus.releases.workflows.planning.plan import (
+    DeploymentPlan,
+    ServiceStep,
+    plan_services,
+    resolve_service_references,
+    select_networks_to_create,
+)
+from swarmbus.releases.workflows.planning.providers import ProviderPlan, StackState, plan_provided_services
+from swarmbus.releases.workflows.planning.retained import (
+    check_no_retained_objects,
+    list_retained_objects,
+    select_unused_objects,
+)
+from swarmbus.releases.workflows.previews.ttl import with_expiry
+from swarmbus.releases.workflows.rollout.backup_steps import plan_backups
+from swarmbus.releases.workflows.stack.last_applied import get_stored_fingerprint, keep_chosen_size
+from swarmbus.releases.workflows.stack.options import DeployOptions
+from swarmbus.spec.differences import find_differences, find_file_differences
+from swarmbus.spec.registry import add_registry_auth
+from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.network_changes import plan_network_changes
+from swarmbus.spec.stack.network_drivers import describe_driver_choices, select_network_drivers
+from swarmbus.spec.stack.secret_changes import plan_secret_or_config_changes
+
+
+class ClusterSnapshot(NamedTuple):
+    """The services, secrets, configs, and networks that a plan is based on."""
+
+    services: tuple[Service, ...]
+    payloads: tuple[Secret | Config, ...]
+    """All versions of the secrets and configs."""
+    networks: Mapping[str, Network]
+    variables: AppVariables
+    admin_only: AdminOnly
+
+    @property
+    def service_specs(self) -> dict[str, ServiceSpec]:
+        return {each.name: each.spec for each in self.services}
+
+    def get_specs_by_id(self, stack: str) -> dict[str, object]:
+        """Return the specs of all objects by ID.
+
+        The stack's expiry record is omitted, because the deployment itself writes it.
+        """
+        objects: tuple[Service | Secret | Config | Network, ...] = (
+            *self.services,
+            *self.payloads,
+            *self.networks.values(),
+        )
+        return {each.id: each.spec for each in objects if each.name != expiry_record_name(stack)}
+
+
+async def read_snapshot(context: Context, file: StackFile) -> ClusterSnapshot:
+    compared = (each.name for each in file.payloads if each.noun == "config" and each.data is not None)
+    services = await list_stack_services(context, file.name)
+    payloads, networks = await list_secrets_and_configs(context.client, compared), await fetch_networks_by_name(context)
+    has_variables = any(VARIABLES_LABEL in each.spec.annotations.labels for each in payloads)
+    variables = (
+        await fetch_variables(context.client, file.name)
+        if has_variables or get_pending_changes(file.name)
+        else AppVariables()
+    )
+    return ClusterSnapshot(services, payloads, networks, variables, await fetch_admin_only(context, file.services))
+
+
+class DeploymentPlanner:
+    """Plans one deployment."""
+
+    def __init__(
+        self,
+        context: Context,
+        options: DeployOptions,
+        nodes: tuple[Node, ...],
+        snapshot: ClusterSnapshot,
+        expiry: StackEnd | None,
+        providers: tuple[ProviderPlan, ...],
+    ) -> None:
+        self._context = context
+        self._options = options
+        self._nodes = nodes
+        self._expiry = expiry
+        self.snapshot = snapshot
+        self.providers = providers
+
+    async def build_plan(self, file: StackFile) -> DeploymentPlan:
+        """Return the plan, or raise the error that rejects the deployment. Changes nothing."""
+        prune, payloads, networks = (
+            self._options.prune,
+            select_current_versions(self.snapshot.payloads),
+            self.snapshot.networks,
+        )
+        await check_no_retained_objects(self._context, file, payloads, networks)
+        missing = [each for each in file.payloads if each.data is None and (each.noun, each.name) not in payloads]
+        if missing:
+            raise errors.NotFound(f"external {missing[0].noun} {missing[0].name!r} from the stack file does not exist")
+        wanted = {(each.noun, each.name) for each in file.payloads} | {("config", expiry_record_name(file.name))}
+        wanted |= {key for key, each in payloads.items() if parse_record_revision(each.spec.annotations)}
+        gone = filter_keys_by_stack(payloads, STACK_LABEL, file.name) - wanted if prune else set()
+        steps = await asyncio.to_thread(self._plan_services, file, file.services, prune=True)
+        steps = tuple(step for step in steps if step.spec is not None or prune or step.name in file.retired)
+        new = tuple(step.name for step in steps if step.verb is PlanAction.CREATE)
+        if taken := await self._context.client.services.list(Filters(names=new)) if new else ():
+            if taken[0].spec.annotations.labels.get(STACK_LABEL) == file.name:
+                raise concurrent_change_error(taken[0].name, "created")
+            raise errors.AlreadyExists(f"service {taken[0].name!r} already exists and does not belong to this stack")
+        joined = select_networks_to_create(file.networks, steps, networks)
+        before = plan_network_changes(joined, networks, STACK_LABEL, file.name, prune=prune)
+        untrusted = self.snapshot.admin_only.newly_trusted
+        changes = await asyncio.to_thread(plan_secret_or_config_changes, file.payloads, payloads, gone, untrusted)
+        promoted = self.snapshot.admin_only.find_promoted(file.services, self.snapshot.service_specs)
+        await check_login_services(self._context, file.name, promoted, self.snapshot.admin_only)
+        warnings = await check_dropped_settings(self._context, steps, is_allowed=self._options.drops_settings) + [
+            f"{name} becomes admin-only, so it keeps no image digest, registry login, or earlier versions from its "
+            "current spec, which operators can change"
+            for name in sorted(promoted)
+        ]
+        provided = tuple(*each.steps for each in self.providers)
+        if prune:
+            retained = await list_retained_objects(self._context, file.name)
+            if unused := select_unused_objects(retained, file, {step.name for step in provided}):
+                warnings.append(describe_retained_objects(file.name, unused))
+        plan = DeploymentPlan(
+            stack=file.name,
+            steps=steps,
+            payloads=(*before, *changes),
+            provided=provided,
+            remarks=(*describe_driver_choices(joined, networks, self._nodes), *warnings),
+            versions={each.id: each.number for each in self.snapshot.payloads},
+        )
+        return await self._order_and_check(plan, file)
+
+    async def refresh_plan(self, plan: DeploymentPlan, file: StackFile, *, exclusive: bool = False) -> DeploymentPlan:
+        """Return the plan with the uploaded images of ``file``, or a new plan if the cluster has changed.
+
+        With ``exclusive``, raise Conflict instead if a service has changed, because the user has already seen the plan.
+        """
+        before, self.snapshot = self.snapshot, await read_snapshot(self._context, file)
+        if before.variables.requests != self.snapshot.variables.requests:
+            raise errors.Conflict(f"the attachments of {file.name} were changed during the deployment: deploy again")
+        old, now = before.service_specs, self.snapshot.service_specs
+        if exclusive:
+            for name in sorted({*now, *old}):
+                if now.get(name) != old.get(name):
+                    raise concurrent_change_error(
+                        name, "changed" if name in old and name in now else "removed" if name in old else "created"
+                    )
+        specs = [each for each in file.services if each.annotations.name in file.builds]
+        uploaded = {step.name: step for step in self._plan_services(file, specs, prune=False)}
+        steps = (
+            replace(uploaded.get(step.name, step), after=step.after, after_backing=step.after_backing)
+            for step in plan.steps
+        )
+        updated = replace(plan, steps=tuple(steps))
+        # Plan again if the new image makes a service join the default network, because the existing plan may not create
+        # that network. A service joins it only when its tasks are replaced anyway.
+        joins_network = updated.default_network_warning != plan.default_network_warning
+        if joins_network or before.get_specs_by_id(file.name) != self.snapshot.get_specs_by_id(file.name):
+            return await self.build_plan(file)
+        return plan if updated == plan else await self._order_and_check(updated, file)
+
+    def _plan_services(self, file: StackFile, specs: Iterable[ServiceSpec], *, prune: bool) -> tuple[ServiceStep, ...]:
+        ids = {key: each.id for key, each in select_current_versions(self.snapshot.payloads).items()}
+        # `stack deploy` doesn't label a service as a process, but keeps the label from an earlier `deploy`.
+        processes = {each.name: each.spec for each in self.snapshot.services if is_app_process(each.spec)}
+        variables, admin_only = self.snapshot.variables, self.snapshot.admin_only
+        check_used_variables(file.used_variables, variables)
+
+        def with_variables(spec: ServiceSpec) -> ServiceSpec:
+            if (current := processes.get(spec.annotations.name)) is not None:
+                labels = {PROGRAM: current.annotations.labels[PROGRAM], **spec.annotations.labels}
+                spec = replace_labels(spec, labels)
+                spec = keep_chosen_size(spec, current, is_generated=bool(file.retired))
+            trusted = select_trusted_specs(spec, processes.values(), variables.values, admin_only)
+            return add_variables(retain_generated_secrets(spec, trusted), variables, admin_only)
+
+        wanted = (
+            with_variables(spec) if is_app_process(spec) or spec.annotations.name in processes else spec
+            for spec in resolve_service_references(specs, ids, self.snapshot.networks)
+        )
+        promoted = admin_only.find_promoted(file.services, self.snapshot.service_specs)
+        names = _name_directories(file, self.snapshot.service_specs)
+        wanted = (with_directory(each, names.get(each.annotations.name, "")) for each in wanted)
+        routed = add_settings(list(wanted), variables, admin_only)
+        return plan_services(routed, self.snapshot.services, prune=prune, by_default=file.by_default, promoted=promoted)
+
+    async def _order_and_check(self, plan: DeploymentPlan, file: StackFile) -> DeploymentPlan:
+        """Put the plan's steps in order, and add its warnings. Raises the error that would reject one of its writes."""
+        client = self._context.client
+        changed = [step.spec for step in plan.steps if step.verb is not PlanAction.LEAVE and step.spec is not None]
+        errors.reject(find_unresolvable_names(file, changed))
+        errors.reject(find_unverifiable_paths(changed))
+        planned = {step.name for step in plan.steps}
+        unlisted = [each.spec for each in self.snapshot.services if each.name not in planned]
+        await check_unlisted_writers(client, file, plan.steps, unlisted)
+        notices = await fetch_volume_notices(client, plan.steps)
+        leftovers = (
+            f"{each.name} is not in the file, and keeps running its old version; use --prune to remove it"
+            for each in self.snapshot.services
+            if each.name not in planned and is_in_builtin_registry(each.spec.task.container.image)
+        )
+        bypasses = port_policies.find_bypass_warnings(changed, self._nodes)
+        warnings = (*await list_scaling_warnings(client, changed), *bypasses, *find_differences(changed, file.services))
+        is_first = not any(get_stored_fingerprint(each.spec) for each in self.snapshot.services)
+        coming = {each.name for each in file.payloads if each.noun == "secret" and each.data is not None}
+        steps = order_steps(plan.steps, file, await self._list_running_services(file))
+        plan = replace(
+            plan,
+            steps=create_login_services_late(steps, self.snapshot.admin_only.newly_trusted),
+            backups=await plan_backups(self._context, file, coming),
+            notices=(*file.remarks, *notices, *warnings, *leftovers, *_describe_overridden_sizes(plan, file)),
+            swarm_differences=tuple(find_file_differences(file)) if is_first else (),
+        )
+        expiry = self._plan_expiry_write(file.name)
+        return await admit_plan(client, plan, file, expiry, is_confirmed=self._options.drops_settings)
+
+    async def _list_running_services(self, file: StackFile) -> set[str]:
+        """Return the names of the services that have a running task, if that matters for the order of the steps."""
+        names = {each.id: each.name for each in self.snapshot.services}
+        statuses = (
+            await fetch_listed_statuses(self._context.client.services, tuple(names))
+            if names and find_release_job(file)
+            else ()
+        )
+        return {names[each.service_id] for each in statuses if each.running}
+
+    def _plan_expiry_write(self, stack: str) -> PlannedConfig | None:
+        if self._expiry is None:
+            return None
+        name = expiry_record_name(stack)
+        exists = ("config", name) in select_current_versions(self.snapshot.payloads)
+        spec = ConfigSpec(annotations=Annotations(name=name, labels=self._expiry.labels))
+        return PlannedConfig(action="update" if exists else "create", spec=spec)
+
+
+def _describe_overridden_sizes(plan: DeploymentPlan, file: StackFile) -> list[str]:
+    declared = {each.annotations.name: each for each in file.services}
+    return [
+        f"{step.name} keeps its current scale, which overrides the stack file until you change the replicas there"
+        for step in plan.steps
+        if step.spec is not None and not is_same_size(step.spec, declared.get(step.name, step.spec))
+    ]
+
+
+def _name_directories(file: StackFile, current: Mapping[str, ServiceSpec]) -> dict[str, str]:
+    """Return the directory of each service that runs an application or an uploaded directory."""
+    builds = {
+        name: (replace(build, image=""), get_sharing_key(spec.task))
+        for spec in file.services
+        if (build := file.builds.get(name := spec.annotations.name))
+        if build.folder or is_app_process(spec) or is_app_process(current.get(name, spec))
+    }
+    return name_directories(file.name, builds, current.values())
+
+
+async def prepare_deployment(
+    context: Context, file: StackFile, options: DeployOptions
+) -> tuple[StackFile, StackEnd | None, DeploymentPlanner]:
+    """Return the file with its image digests, network drivers, and attachments, the stack's expiry, and a planner."""
+    existing = {service.name: service.spec for service in await list_stack_services(context, file.name)}
+    file, end = await with_expiry(context, await confine_native_processes(context, file, existing), options.ttl)
+    specs = file.services
+    for name in (await fetch_admin_only(context, specs)).find_promoted(specs, existing):
+        del existing[name]
+    if options.with_registry_auth:
+        specs = await asyncio.to_thread(lambda: tuple(map(add_registry_auth, file.services)))
+    pulled = [each for each in specs if each.annotations.name not in file.builds]
+    by_name = {
+        each.annotations.name: each
+        for each in (
+            *specs,
+            *await resolve_image_digests(context, pulled, existing, options.resolve_image, must_exist=True),
+        )
+    }
+    nodes = await context.client.nodes.list()
+    check_nodes_can_confine(file, nodes)
+    if options.updates_runtimes:
+        file = replace(file, builds={name: replace(x, updates_runtimes=True) for name, x in file.builds.items()})
+    file = replace(file, services=tuple(by_name.values()), networks=select_network_drivers(file.networks, nodes))
+    snapshot = await read_snapshot(context, file)
+    file = replace(file, services=with_chosen_port(file.services, snapshot.variables.environment))
+    file = with_used_variables(file, snapshot.variables, [PUBLISHED_PORT])
+    stack = StackState(file.name, snapshot.service_specs, snapshot.variables, is_preview=end is not None)
+    file, providers = await plan_provided_services(context, file, stack)
+    if end is not None:
+        directories = (
+            f"{NODE_ENGINE_NAME}/{each}" for each in _name_directories(file, snapshot.service_specs).values()
+        )
+        volumes = (*end.volumes, *directories, *(*each.volumes for each in providers))
+        end = replace(end, volumes=tuple(dict.fromkeys(volumes)))
+    return file, end, DeploymentPlanner(context, options, nodes, snapshot, end, providers)
+
+
+async def plan_stack(context: Context, file: StackFile, options: DeployOptions) -> tuple[StackFile, DeploymentPlan]:
+    """Return the file with the images that it would run, and the plan. Changes nothing, and builds nothing."""
+    file, _, planner = await prepare_deployment(context, file, options)
+    existing, variables = planner.snapshot.service_specs, planner.snapshot.variables
+    specs, rebuilt = await predict_builds(context, file, existing, variables, options)
+    file = replace(file, services=specs)
+    plan = await planner.build_plan(file)
+    plan = replace(plan, by_hand=await find_manual_changes(context, plan))
+    if rebuilt:
+        notice = f"would rebuild {', '.join(rebuilt)}; a build that produces the same image replaces no task"
+        plan = replace(plan, notices=(notice, *plan.notices))
+    stacks = await context.get_permitted_stacks()
+    if stacks and not matches_any_stack(file.name, stacks):
+        raise errors.PermissionDenied(f"you have access only to {', '.join(stacks)}, not to stack {file.name}")
+    return file, replace(plan, effects=None) if stacks else plan
