@@ -167,14 +167,20 @@ __all__ = [
     "set_database_availability",
     "switch_over_database",
 ]
+_LAZY_NAMES = {
+    "ProgressEvent": "swarmbus.operations.context",
+    **dict.fromkeys(
+        ("DeployChange", "DeployFailed", "DeployResult", "deploy_stack"), "swarmbus.releases.workflows.deploy"
+    ),
+}
 if not TYPE_CHECKING:  # Type checkers need the literal list, but an installation can lack a feature.
-    __all__[:] = sorted({*(globals().keys() & __all__), "ProgressEvent", *list_public_names()})
+    __all__[:] = sorted({*(globals().keys() & __all__), *_LAZY_NAMES, *list_public_names()})
 
 
 def __getattr__(name: str) -> object:
     """Import the workflows on first use, so that they don't slow down programs that only use the client."""
-    if name == "ProgressEvent":
-        return import_module("swarmbus.operations.context").ProgressEvent
+    if name in _LAZY_NAMES:
+        return getattr(import_module(_LAZY_NAMES[name]), name)
     if name in __all__ and (found := load_public_name(name)) is not None:
         return found
     raise AttributeError(name)

@@ -14,7 +14,6 @@ from typing import ClassVar, Final, cast
 from msgspec import Struct
 
 FEATURES: Final[tuple[str, ...]] = (
-    "releases",
     "applications",
     "alerts",
     "volume_moves",

@@ -294,7 +294,7 @@ GUARDS = (
         "shell/permissions/test_leader_permissions.py",
     ),
     _guard(
-        "dispatcher/core/permissions/routes.py",
+        "kit/state/route_claims.py",
         "a hostname under another service's wildcard is free",
         "(host, _wildcard_of(host))",
         "(host,)",

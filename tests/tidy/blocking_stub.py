@@ -34,6 +34,7 @@ CORE_MODULES = (
     "tasks",
     "users",
     "volumes",
+    "releases",
 )
 MODULES = (
     *(f"swarmbus.client.{name}" for name in CORE_MODULES),

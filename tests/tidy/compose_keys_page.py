@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from swarmbus.features.releases import stack_keys as verify
 from swarmbus.features.volume_backups import stack_keys as backups
 from swarmbus.spec.stack import (
     build,
@@ -18,6 +17,7 @@ from swarmbus.spec.stack import (
     secrets_configs,
     service,
     unsupported_keys,
+    verify,
 )
 from tests.tidy.reference_pages import RENDERED, page, table
 

@@ -48,7 +48,7 @@ EXCEPTIONS = {
     "kit/model/status/status_text.py": "compares and selects messages for display",
     "kit/model/status/backup_messages.py": "reads a backup task's report of live database files",
     "web/dashboard/format.js": "finds the warnings in a command's output",
-    "features/releases/static/rollback.js": "selects lines and flags from a command's output",
+    "web/dashboard/rollback.js": "selects lines and flags from a command's output",
     "kit/model/status/short_references.py": "shortens IDs in any printed line, except in commands",
     "web/dashboard/views.js": "drops the verb of a node's issue",
 }

@@ -197,6 +197,12 @@ _CORE_GROUPS = (
         name="logs", summary="show the logs of applications, services, or tasks", section=HelpSection.APPLICATION
     ),
     CommandGroup(name="node", summary="add, drain, upgrade, and remove nodes", section=HelpSection.CLUSTER),
+    CommandGroup(
+        name="stack",
+        summary="deploy Compose files, and roll them back",
+        section=HelpSection.CLUSTER,
+        module="swarmbus.cli.stack.stack",
+    ),
     CommandGroup(name="service", summary="manage services", section=HelpSection.CLUSTER),
     CommandGroup(name="secret", summary="manage secrets", section=HelpSection.CLUSTER),
     CommandGroup(name="volume", summary="manage volumes", section=HelpSection.CLUSTER),

@@ -45,6 +45,7 @@ from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.metrics import StoreMetrics
 from swarmbus.dispatcher.shell.metrics_history import HistoryKeeper
 from swarmbus.dispatcher.shell.migration import StoreMigration
+from swarmbus.dispatcher.shell.releases import ReleaseController
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.runner_jobs import RunnerJobs
 from swarmbus.dispatcher.shell.safe_mode import LOOPS_ACTOR, SafeMode
@@ -189,6 +190,7 @@ class DispatcherApp:
         dependencies = ControllerDependencies(
             requests=requests, replica=self._replica, settings=self._settings, operations=operations, runner=runner
         )
+        self._controllers.append(ReleaseController(dependencies))
         for part in load_parts(ControllerPart):
             if (controller := part.start(dependencies)) is not None:
                 self._controllers.append(controller)

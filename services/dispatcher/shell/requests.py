@@ -50,6 +50,7 @@ from swarmbus.kit.messages import (
     images,
     issues,
     registry_logins,
+    releases,
     secrets_configs,
     sign_ins,
     stored_operations,
@@ -89,7 +90,14 @@ _EXCLUSIVE_METHODS = frozenset(
     }
 )
 _SERIALIZED_METHODS = frozenset(
-    {control.UPDATE_NODE.name, control.REMOVE_NODE.name, control.LEAVE.name, stored_operations.START_OPERATION.name}
+    {
+        control.UPDATE_NODE.name,
+        control.REMOVE_NODE.name,
+        control.LEAVE.name,
+        stored_operations.START_OPERATION.name,
+        releases.START_RELEASE.name,  # Two releases that start concurrently would get the same number.
+        releases.SAVE_BUILD.name,  # Concurrent records could exceed the stack's limit.
+    }
     | {each.call.name for each in list_feature_methods() if each.is_serialized}
 )
 _SELF_AUTHORIZING_METHODS = frozenset(
@@ -99,6 +107,9 @@ _SELF_AUTHORIZING_METHODS = frozenset(
         *(each.name for each in sign_ins.USER_METHODS),
         stored_operations.START_OPERATION.name,
         stored_operations.CANCEL_OPERATION.name,
+        releases.START_RELEASE.name,
+        releases.REPORT_REJECTION.name,
+        releases.SAVE_BUILD.name,
     }
     | {each.call.name for each in list_feature_methods() if each.is_self_authorizing}
 )

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import RecordedImages
 from swarmbus.features.recovery.core.access import adapt_access_secret
 from swarmbus.features.recovery.core.progress import PROGRESS_NAME, decode_progress
 from swarmbus.features.recovery.core.settings import find_resource, find_settings, read_master_key

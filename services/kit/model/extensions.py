@@ -18,6 +18,8 @@ HOSTNAMES_KIND: Final = "swarmbus-reserved-hostnames"
 OPERATIONS_KIND: Final = "swarmbus-operations"
 RESTORED_HOSTS_KIND: Final = "swarmbus-restored-hosts"
 RELEASED_PORTS_KIND: Final = "swarmbus-released-ports"
+RELEASE_KIND: Final = "swarmbus-release"
+BUILD_KIND: Final = "swarmbus-build-record"
 LEADER_KINDS: Final = frozenset(
     {
         DIRECTORIES_KIND,
@@ -54,3 +56,8 @@ class ResourceSpec(Value, frozen=True, kw_only=True):
     """The name of the extension that defines this resource's kind."""
     payload: bytes = b""
     """Data for the users of this kind. It is opaque to the cluster."""
+
+
+def get_record_key(resource_id: str) -> str:
+    """Return the key of one of the leader's records, whose ID has the form ``KIND:KEY``."""
+    return resource_id.partition(":")[2]

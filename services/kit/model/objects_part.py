@@ -9,7 +9,14 @@ from typing import ClassVar
 from msgspec import Struct
 
 from swarmbus.kit.features import FeaturePart, load_parts
-from swarmbus.kit.model.extensions import LEADER_KINDS, LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND
+from swarmbus.kit.model.extensions import (
+    BUILD_KIND,
+    LEADER_KINDS,
+    LEASES_KIND,
+    OPERATIONS_KIND,
+    RELEASE_KIND,
+    SIGN_INS_KIND,
+)
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.task_declarations import SystemTask
 
@@ -135,7 +142,7 @@ def _list_temporary_labels() -> frozenset[str]:
 @cache
 def list_private_resource_kinds() -> frozenset[str]:
     of_features = (*part.private_resource_kinds for part in load_parts(ObjectsPart))
-    return frozenset((LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND, *of_features))
+    return frozenset((LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND, RELEASE_KIND, BUILD_KIND, *of_features))
 
 
 @cache

@@ -16,17 +16,6 @@ if TYPE_CHECKING:
     from swarmbus.spec.stack.yaml_nodes import YamlElement
 
 
-class ServiceExtension(Struct, frozen=True, kw_only=True):
-    """A key of a service, whose settings are stored as service labels."""
-
-    key: str
-    read_labels: Callable[[YamlElement | None], dict[str, str]]
-    render: Callable[[ServiceSpec], str]
-    """Returns the key's value for a deployed service as inline YAML, or an empty string if it has no settings."""
-    scalar_field: str
-    """The field that the key sets if its value is a scalar instead of a mapping."""
-
-
 class ServiceProvider(Struct, frozen=True, kw_only=True):
     """A key that makes an entry under ``services`` an object that a feature provides, instead of a service.
 
@@ -87,14 +76,8 @@ class StepRunner(Protocol):
 class StackPart(FeaturePart, frozen=True, kw_only=True):
     MODULE: ClassVar[str] = "stack_keys"
 
-    service_extensions: tuple[ServiceExtension, ...] = ()
     service_providers: tuple[ServiceProvider, ...] = ()
     volume_extensions: tuple[VolumeExtension, ...] = ()
-
-
-@cache
-def list_service_extensions() -> tuple[ServiceExtension, ...]:
-    return tuple(*part.service_extensions for part in load_parts(StackPart))
 
 
 @cache

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from swarmbus.spec.stack.stack_part import list_service_extensions, list_service_providers, list_volume_extensions
+from swarmbus.spec.stack.stack_part import list_service_providers, list_volume_extensions
 
 _NAMESPACES = "the driver determines a task's namespaces"
 _KERNEL_CPU = "limit CPU with deploy.resources.limits.cpus"
@@ -61,6 +61,7 @@ IGNORED_KEYS: Mapping[str, str] = {
 EXTENSION_KEYS: Mapping[str, str] = {
     "x-driver": "a service",
     "x-secret-variables": "a service",
+    "x-verify": "a service",
     "x-schedule": "deploy",
     "x-rebalance": "deploy",
     "x-autoscale": "deploy",
@@ -86,7 +87,6 @@ def list_extension_keys() -> Mapping[str, str]:
     """Return ``EXTENSION_KEYS`` together with the keys of the features."""
     return {
         **EXTENSION_KEYS,
-        **{each.key: "a service" for each in list_service_extensions()},
         **{each.key: "a service" for each in list_service_providers()},
         **{each.key: "a top-level volume" for each in list_volume_extensions()},
     }

@@ -31,6 +31,7 @@ from swarmbus.web.shell.placement_previews import PlacementPreviews
 from swarmbus.web.shell.registry_logins import RegistryLoginHandlers
 from swarmbus.web.shell.service_panel import ServicePanelHandlers
 from swarmbus.web.shell.services import ServiceHandlers
+from swarmbus.web.shell.stacks import StackHandlers
 from swarmbus.web.shell.static_files import create_static_response, get_static_files
 from swarmbus.web.shell.streams import StreamHandlers
 from swarmbus.web.shell.terminals import TICKETS, TerminalHandlers
@@ -81,6 +82,7 @@ class DashboardHandlers:
             *RegistryLoginHandlers(context).routes(),
             ("POST", "/ui/shell", self._terminals.issue_session_ticket),
             ("GET", f"{TICKETS}{{ticket}}", self._terminals.open),
+            *StackHandlers(context, owner).routes(),
             *(*part.create_routes(context, owner) for part in load_parts(WebPart)),
             ("GET", "/ui/{name}", self.serve_static_file),
         )

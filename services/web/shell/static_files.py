@@ -20,9 +20,10 @@ def collect_static_files(parts: Iterable[WebPart]) -> dict[str, Path | bytes]:
     scripts = [*(part.script for part in parts if part.script), _CORE_SCRIPT]
     paths = [path for script in scripts for path in sorted(script.parent.iterdir()) if path.suffix in _TYPES]
     styles = [path for path in paths if path.suffix == ".css" and path.parent != _CORE_SCRIPT.parent]
+    modules = ("releases.js", *(script.name for script in scripts))  # Features place their pages relative to its pages.
     files: dict[str, Path | bytes] = {
         # A browser runs the imports in order, and only if all of them load, so no page is silently missing.
-        "main.js": "".join(f'import "./{script.name}";\n' for script in scripts).encode(),
+        "main.js": "".join(f'import "./{name}";\n' for name in modules).encode(),
         "features.css": "".join(f'@import "{path.name}";\n' for path in styles).encode(),
     }
     for path in paths:

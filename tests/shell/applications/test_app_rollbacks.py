@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
+from swarmbus.dispatcher.core.health.rollback_commands import find_rollback_command
 from swarmbus.dispatcher.core.releases.control import list_records
-from swarmbus.dispatcher.core.releases.remedies import find_rollback_command
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import change_settings, scale_app

@@ -28,8 +28,9 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.extensions import BUILD_KIND
 from swarmbus.kit.model.releases.build_log import LOG_LENGTH_MAX, BuildLog
-from swarmbus.kit.model.releases.build_records import BUILD_KIND, PACKED_BYTES_MAX, BuildRecord, pack_build
+from swarmbus.kit.model.releases.build_records import PACKED_BYTES_MAX, BuildRecord, pack_build
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.variables_record import AppVariables
 from swarmbus.releases.workflows.planning import build as planning

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from swarmbus import Client, DeployFailed
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.services import Services
+from swarmbus.dispatcher.core.base.stack_history import _are_newer_secrets_trusted
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.dispatcher.core.releases import control as releases
-from swarmbus.dispatcher.core.releases.history import _are_newer_secrets_trusted
 from swarmbus.kit.errors import (
     AlreadyExists,
     Conflict,

@@ -8,13 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
-from swarmbus.dispatcher.core.control.adapted_services import adapt_spec, mark_recovered, with_placement
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.paused_activities import with_all_paused
 from swarmbus.kit.model.specs import Placement, Replicated
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.core.adapted_services import adapt_spec, mark_recovered, with_placement
 from swarmbus.releases.workflows.deploying.variable_changes import _plan_steps
 from swarmbus.releases.workflows.planning.recovered_settings import keep_recovered_settings
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run

@@ -35,12 +35,12 @@ from swarmbus.kit.messages import session
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.needed_images import ImageReport
 from swarmbus.kit.messages.session import HEARTBEAT, Heartbeat
+from swarmbus.kit.model.extensions import RELEASE_KIND
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Resource, Task
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import describe_address
 from swarmbus.kit.model.releases.records import (
-    RELEASE_KIND,
     RELEASES_MAX,
     PlanAction,
     ReleaseError,

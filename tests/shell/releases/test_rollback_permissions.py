@@ -14,8 +14,8 @@ from swarmbus.dispatcher.core.permissions.logins import find_lookup_login
 from swarmbus.dispatcher.core.releases.plan_validation import BACKUPS_BYTES_MAX, OPERATOR_SPECS_MAX, STEPS_MAX
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.extensions import RELEASE_KIND
 from swarmbus.kit.model.releases.records import (
-    RELEASE_KIND,
     PlanAction,
     ReleasePlan,
     ReleaseStep,

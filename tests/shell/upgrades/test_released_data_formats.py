@@ -22,8 +22,9 @@ from swarmbus.features.databases.core.archive_manifest import decode_manifest
 from swarmbus.features.databases.core.definitions import read_database
 from swarmbus.features.recovery.core.settings import find_settings, read_master_key
 from swarmbus.features.recovery.kit_file import read_kit
+from swarmbus.kit.model.extensions import BUILD_KIND
 from swarmbus.kit.model.objects import Config, Meta, Network, Secret, Service
-from swarmbus.kit.model.releases.build_records import BUILD_KIND, BuildRecord
+from swarmbus.kit.model.releases.build_records import BuildRecord
 from swarmbus.kit.model.releases.records import decode_releases
 from swarmbus.kit.model.security.sign_ins import decode_sign_ins
 from swarmbus.kit.model.security.stored_logins import decode_auth, get_login_scope, get_secret_auth

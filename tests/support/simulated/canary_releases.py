@@ -16,11 +16,11 @@ from math import erf, exp, log, sqrt
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.canary.loop import CanaryLoop
-from swarmbus.dispatcher.core.canary.observation import CheckOutcome, CheckResult
 from swarmbus.kit.messages.service_load import CanaryCounts, ResponseCounts, ServiceTraffic
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.ingress_specs import HttpConfig, IngressConfig
 from swarmbus.kit.model.objects import Task, UpdateStatus
+from swarmbus.kit.model.releases.canary_results import CheckOutcome, CheckResult
 from swarmbus.kit.model.scaling_specs import CanaryStatus
 from swarmbus.kit.model.specs import EndpointSpec, PortConfig, UpdateConfig
 from swarmbus.kit.model.states import BalanceAlgorithm

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from swarmbus.client.images import with_image, with_resolved_image
-from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import is_platform_compatible
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.specs import Annotations, Platform, ServiceSpec
+from swarmbus.kit.model.workloads.constraints import is_platform_compatible
 
 PLAIN = with_image(ServiceSpec(annotations=Annotations(name="web")), "shop:1", ())
 

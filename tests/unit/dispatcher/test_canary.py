@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.canary.observation import CheckOutcome, CheckResult
 from swarmbus.dispatcher.core.control.secrets_configs import create_secret_or_config, rotate_secret_or_config
 from swarmbus.dispatcher.core.control.services import compute_service_status, update_service
 from swarmbus.dispatcher.core.orchestrator.rebalance import find_best_task_moves
@@ -19,6 +18,7 @@ from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Secret
 from swarmbus.kit.model.previous_release.status_parsing import is_paused_without_evidence
+from swarmbus.kit.model.releases.canary_results import CheckOutcome, CheckResult
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleStatus, ScaleTarget
 from swarmbus.kit.model.specs import (
     Annotations,

@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from swarmbus.dispatcher.core.allocator.volume_driver_steps import Delete
-from swarmbus.dispatcher.core.control.adapted_services import is_recovered
 from swarmbus.dispatcher.shell.volumes import VolumeOperationRunner
 from swarmbus.features.volume_backups.core.data_items import ProblemKind, RecoverySource
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
@@ -19,6 +18,7 @@ from swarmbus.kit.model.objects import Meta, Service, Volume
 from swarmbus.kit.model.paused_activities import Activity
 from swarmbus.kit.model.specs import Annotations, DriverConfig, ServiceSpec
 from swarmbus.kit.model.storage.volumes import VolumeInfo, VolumeSpec
+from swarmbus.releases.core.adapted_services import is_recovered
 from tests.unit.recovery.test_recovery_plan import Recovered, a_cluster, a_task, a_volume, save
 from tests.unit.volume_backups.test_cluster_jobs import DESTINATION, list_snapshots
 

@@ -6,9 +6,9 @@ import pytest
 
 from swarmbus.dispatcher.core.releases.control import remove_unused_records
 from swarmbus.features.recovery.records import RECOVERY_KIND, Mode, Settings, encode_record
-from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
+from swarmbus.kit.model.extensions import RELEASE_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.objects import Extension, Resource
-from swarmbus.kit.model.releases.records import RELEASE_KIND, RELEASE_STACK_LABEL, RELEASE_STATE_LABEL, ReleaseState
+from swarmbus.kit.model.releases.records import RELEASE_STACK_LABEL, RELEASE_STATE_LABEL, ReleaseState
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.state.transaction import create
 from tests.support.simulated.convergence import MemorySwarm

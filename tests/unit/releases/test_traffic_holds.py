@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.releases.stored_holds import read_holds, save_status
+from swarmbus.dispatcher.core.base.stack_history import read_holds
+from swarmbus.dispatcher.core.releases.stored_holds import save_status
 from swarmbus.dispatcher.core.routing.overlay_table import OverlayTableBuilder
 from swarmbus.kit.model.ids import ExtensionId, ResourceId, TaskId
 from swarmbus.kit.model.objects import Extension

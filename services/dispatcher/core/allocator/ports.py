@@ -16,8 +16,7 @@ import zlib
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.rules_part import get_stack_history
-from swarmbus.dispatcher.core.base.stack_history import PortKey
+from swarmbus.dispatcher.core.base.stack_history import PortKey, map_allocated_ports
 from swarmbus.dispatcher.core.planning.control_loop import (
     PlannerView,
 )
@@ -55,7 +54,7 @@ class PortAllocator:
                 ports.append(port)
                 continue
             if (number := retained.get(key := _port_identity_key(port))) is None:
-                earlier = get_stack_history().map_allocated_ports(view) if earlier is None else earlier
+                earlier = map_allocated_ports(view) if earlier is None else earlier
                 number = earlier.get((service.name, key))
                 if number is None or not (
                     _is_free(view, number, port.protocol, allocated) or _is_released(view, service, port, number)

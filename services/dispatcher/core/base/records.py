@@ -7,7 +7,7 @@ from functools import lru_cache
 
 import msgspec
 
-from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
+from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec, get_record_key
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Meta, Object, Resource
 from swarmbus.kit.model.specs import Annotations
@@ -29,7 +29,7 @@ class RecordKind[ValueT]:
 
     def get_key(self, obj: Object) -> str:
         """Return a record's key, or an empty string for any other object."""
-        return obj.id.partition(":")[2] if isinstance(obj, Resource) and obj.spec.kind == self._name else ""
+        return get_record_key(obj.id) if isinstance(obj, Resource) and obj.spec.kind == self._name else ""
 
     def read(self, view: StoreView, key: str) -> ValueT | None:
         """Return a record's value, which must not be modified, or None if it is missing or can't be decoded."""

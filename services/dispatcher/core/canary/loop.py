@@ -18,9 +18,9 @@ from math import floor
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import find_check_plan
 from swarmbus.dispatcher.core.canary.analysis import RESPONSES_MIN, CanaryAnalysis, Check
-from swarmbus.dispatcher.core.canary.observation import CanaryCheck, CanaryObservation, CheckOutcome, CheckResult
+from swarmbus.dispatcher.core.canary.observation import CanaryObservation
 from swarmbus.dispatcher.core.canary.slots import CanarySlotPlanner
 from swarmbus.dispatcher.core.orchestrator import rolling_update
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
@@ -30,11 +30,11 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     NewId,
 )
 from swarmbus.dispatcher.core.versions import canary_transitions as transitions
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task
+from swarmbus.kit.model.releases.canary_results import CanaryCheck, CheckOutcome, CheckResult
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.scaling_specs import CanaryStatus, CanaryStep
 from swarmbus.kit.model.specs import ServiceSpec
@@ -64,6 +64,7 @@ from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
+from swarmbus.releases.core.rollout.limits import get_watch_period
 
 EXTRA_STEPS_MAX = 5
 """A step without a clear result is extended by up to this multiple of its duration."""
@@ -290,7 +291,7 @@ class CanaryLoop:
         has_http = transitions.has_http_port(service.spec)
         if canary.step + 1 < len(service.spec.update.canary):
             return transitions.advance_canary(service)
-        if any(observation.get_elapsed_s(now) < part.get_watch_period(view, service) for part in load_parts(RulesPart)):
+        if observation.get_elapsed_s(now) < get_watch_period(service.spec, find_check_plan(view, service)):
             return service
         if has_http and analysis.canary.total >= RESPONSES_MIN:
             return transitions.advance_canary(service)

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
-from enum import IntEnum
-from typing import NamedTuple
 
 from swarmbus.dispatcher.core.canary.analysis import CanaryAnalysis, Check
 from swarmbus.dispatcher.core.canary.slots import CanarySlots
-from swarmbus.kit.model.ids import NodeId, TaskId
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.releases.canary_results import CanaryCheck
 from swarmbus.kit.model.scaling_specs import CanaryStep
 
 WARM_UP_S = 30.0
@@ -27,33 +25,6 @@ ALIVE_PERIODS = 3
 """A failed check takes effect when each canary task's node has been alive within this many evaluations before it."""
 CHECKED_TASKS_MAX = 10
 """The number of canary tasks that a check covers."""
-
-
-class CheckOutcome(IntEnum):
-    """The outcome of a canary's check. Among several outcomes, the highest decides."""
-
-    SKIPPED = 0
-    PASSED = 1
-    UNCLEAR = 2
-    """The check didn't pass, but doesn't prove that the canary is worse than the stable version."""
-    FAILED = 3
-
-
-class CheckResult(NamedTuple):
-    outcome: CheckOutcome
-    text: str
-
-
-@dataclass(eq=False)
-class CanaryCheck:
-    """The loop's request for a check of a canary's ports. The shell that takes a request must set its result."""
-
-    service: Service
-    tasks: tuple[TaskId, ...]
-    stable_task: TaskId | None
-    requested_at: float
-    is_taken: bool = False
-    result: CheckResult | None = None
 
 
 class CanaryObservation:

@@ -29,8 +29,10 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
+from swarmbus.dispatcher.core.base.release_status import stop_restored_release
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import is_version_retained
 from swarmbus.dispatcher.core.control.stored_operations import stop_restored_operation
 from swarmbus.dispatcher.core.leases.stored import get_leased_service_id
 from swarmbus.dispatcher.core.local_volumes.affinity import (
@@ -125,8 +127,7 @@ def objects_to_back_up(state: StoreState, frozen: StateSnapshot) -> list[tuple[O
         references = (*iter_secret_and_config_ids(spec.task.container) for spec in specs)
         used = [old.pop(object_id) for object_id in references if object_id in old]
         groups.append((*used, *_finished_job_tasks(state, service), service))
-    parts = load_parts(RulesPart)
-    groups += [(obj,) for obj in old.values() if any(part.is_version_retained(state, obj) for part in parts)]
+    groups += [(obj,) for obj in old.values() if is_version_retained(state, obj)]
     groups += [(obj,) for obj in _sort_by_id(tables[Table.NODE])]
     return groups + [(_strip_cluster_credentials(obj),) for obj in tables[Table.CLUSTER] if isinstance(obj, Cluster)]
 
@@ -258,7 +259,7 @@ class _PartRestore:
             case _ if self._get(TABLE_OF[type(obj)], obj.id) is not None:
                 return
             case Service():
-                service = self._apply_feature_rules(_recreate_service(obj))
+                service = self._apply_record_rules(_recreate_service(obj))
                 assert isinstance(service, Service), "a feature doesn't change an object's type"
                 pins = () if self._is_recovery else self._pin_unlocated_volumes(service)
                 yield from (*pins, build_spec_version(service), service)
@@ -272,11 +273,12 @@ class _PartRestore:
                 if obj.slot or self._is_recovery:
                     yield replace(with_meta(obj, Meta()), node_id=None if obj.slot else obj.node_id, networks=())
             case Resource():
-                yield with_meta(self._apply_feature_rules(stop_restored_operation(obj, self._at)), Meta())
+                yield with_meta(self._apply_record_rules(stop_restored_operation(obj, self._at)), Meta())
             case _:
-                yield with_meta(self._apply_feature_rules(obj), Meta())
+                yield with_meta(self._apply_record_rules(obj), Meta())
 
-    def _apply_feature_rules(self, obj: Object) -> Object:
+    def _apply_record_rules(self, obj: Object) -> Object:
+        obj = stop_restored_release(obj, self._at)
         for part in load_parts(RulesPart):
             obj = part.restore_object(obj, self._at)
         return obj

@@ -18,7 +18,8 @@ from swarmbus.dispatcher.core.base.results import (
     build_update_result,
     check_version,
 )
-from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_stack_history
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import find_rollback_configs
 from swarmbus.dispatcher.core.control.filters import matches_filters
 from swarmbus.dispatcher.core.control.port_policies import check_rotated_policy_data
 from swarmbus.dispatcher.core.versions.canary_transitions import stop_abandoned_canary_tasks
@@ -60,7 +61,7 @@ def use_latest_secrets_and_configs(view: StoreView, spec: ServiceSpec) -> Servic
     A superseded version isn't safe to use, because it can be deleted at any time. The exception is a service that a
     rollback creates again. It keeps the configs that the rollback restores, and its secrets' versions may be gone.
     """
-    retained = get_stack_history().find_rollback_configs(view, get_spec_stack(spec))
+    retained = find_rollback_configs(view, get_spec_stack(spec))
     if retained is not None:
         spec = _replace_deleted_secret_versions(view, spec)
     return use_latest_versions(view, CONFIGS, use_latest_versions(view, SECRETS, spec), retained or ())

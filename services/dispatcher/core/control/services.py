@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_service, find_task
 from swarmbus.dispatcher.core.base.results import ENVELOPE_BYTES, RequestResult, build_removal_result, check_version
-from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_system_task_rules
+from swarmbus.dispatcher.core.base.rules_part import get_system_task_rules
 from swarmbus.dispatcher.core.control.certificate_orders import acme_setup_problems, too_many_orders
 from swarmbus.dispatcher.core.control.networks import (
     find_internal_host_ports,
@@ -54,7 +54,6 @@ from swarmbus.dispatcher.core.versions.specs import (
     with_rollback_target,
 )
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, Unimplemented, reject
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import (
     CreateServiceRequest,
     RemoveServiceRequest,
@@ -76,6 +75,7 @@ from swarmbus.kit.model.port_protections import (
     list_removed_protections,
 )
 from swarmbus.kit.model.previous_release.spec_features import FEATURES, PORT_POLICIES, list_removed_features
+from swarmbus.kit.model.releases.verify_settings import is_only_verify_change
 from swarmbus.kit.model.retained_objects import build_retained_error, check_label_change, is_retained
 from swarmbus.kit.model.rollback_data import RESTORE_FLAG, describe_data_change
 from swarmbus.kit.model.security.certificates import find_certificate_problem
@@ -325,7 +325,7 @@ def _job_status_after_update(service: Service, spec: ServiceSpec, now: float) ->
     if not is_job(spec):
         return None
     known = service.job_status or JobStatus()
-    if any(part.is_only_own_change(service.spec, spec) for part in load_parts(RulesPart)):
+    if is_only_verify_change(service.spec, spec):
         return known
     schedule = get_cron_schedule(replace(service, spec=spec))
     is_forced = spec.task.force_update > service.spec.task.force_update

@@ -58,8 +58,6 @@ class HealthPart(FeaturePart, frozen=True, kw_only=True):
     """Returns the command that sets the memory limit of a service that the feature manages."""
     suggest_image_upload: Callable[[StoreView, Service], Remedy] = lambda view, service: NO_REMEDY
     """Returns the advice that uploads a service's image again, if the feature supplies that image."""
-    was_job_left_behind: Callable[[IssueContext, Service], bool] = lambda context, service: False
-    """Returns whether a one-time service has a version that the rest of its stack never got, or no longer runs."""
 
 
 _DEFAULT_HEALTH: Final = SystemTaskHealth()

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
-from swarmbus.dispatcher.core.releases.remedies import format_stack_rollback
+from swarmbus.dispatcher.core.health.rollback_commands import format_stack_rollback
 from swarmbus.kit.errors import Code
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Resource, Service, get_stack_name

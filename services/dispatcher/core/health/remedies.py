@@ -6,8 +6,9 @@ must choose are placeholders, such as FILE. ``tests/shell/observability/test_why
 
 from __future__ import annotations
 
-from swarmbus.dispatcher.core.base.rules_part import get_stack_history
+from swarmbus.dispatcher.core.base.stack_history import list_stack_releases
 from swarmbus.dispatcher.core.health.health_part import HealthPart
+from swarmbus.dispatcher.core.health.rollback_commands import find_rollback_command
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
@@ -42,14 +43,14 @@ def format_restart_command(service: Service) -> Remedy:
 
 
 def has_deployments(view: StoreView, service: Service) -> bool:
-    return get_stack_history().has_stack(view, get_stack_name(service))
+    return bool(list_stack_releases(view, get_stack_name(service)))
 
 
 def format_rollback_command(view: StoreView, service: Service) -> Remedy:
     """Return the command that undoes a service's last update, or an empty remedy if no command does."""
     if is_retained(service.spec.annotations):
         return NO_REMEDY
-    if (command := get_stack_history().format_rollback_command(view, service)) is not None:
+    if (command := find_rollback_command(view, service)) is not None:
         return command
     if is_migration(service, view.tasks_of_service(service.id).values()):
         return NO_REMEDY

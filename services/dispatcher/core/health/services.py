@@ -25,6 +25,7 @@ from swarmbus.dispatcher.core.health.jobs import diagnose_cron_schedule, diagnos
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.health.ports import find_outage, find_traffic_issues
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
+from swarmbus.dispatcher.core.health.releases import find_release_issues, find_unsafe_settings_issue
 from swarmbus.dispatcher.core.health.sites import find_service_site_issues
 from swarmbus.dispatcher.core.health.slots import INSPECTED_TASKS_MAX, find_unserved_issue, list_volume_problems
 from swarmbus.dispatcher.core.health.suspects import find_crash_cause
@@ -87,6 +88,9 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
     yield from filter(None, (unserved,))
     updates = list(find_update_issues(context, service))
     yield from updates
+    yield from find_unsafe_settings_issue(context, service)  # An update that was rolled back must not hide it.
+    if not updates and not unserved:
+        yield from find_release_issues(context, service)
     for part in load_parts(HealthPart):
         yield from part.find_outage_issues(context, service)
         if not updates and not unserved:

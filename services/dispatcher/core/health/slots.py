@@ -27,8 +27,8 @@ from swarmbus.dispatcher.core.health.context import (
     get_service_issue_key,
     is_node_down,
 )
-from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.nodes import find_condition_issue
+from swarmbus.dispatcher.core.health.releases import was_job_left_behind
 from swarmbus.dispatcher.core.health.remedies import (
     format_logs_command,
     format_restart_command,
@@ -59,7 +59,6 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     may_restart,
     restart_delay,
 )
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.task_reports import OUT_OF_MEMORY_S
 from swarmbus.kit.messages.volumes import VolumeProblem
@@ -227,7 +226,7 @@ def _find_abandoned_tasks(context: IssueContext, service: Service) -> Iterator[T
             and not (is_job(service.spec) and any(task.status.state is TaskState.COMPLETE for task in tasks))
             and is_slot_eligible(view, service, key)
             and not may_restart(view, tasks[-1], tasks, context.now)
-            and not any(part.was_job_left_behind(context, service) for part in load_parts(HealthPart))
+            and not was_job_left_behind(context, service)
         ):
             yield tasks[-1]
 

@@ -7,7 +7,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.rules_part import get_stack_history
+from swarmbus.dispatcher.core.base.stack_history import describe_update_owner
 from swarmbus.dispatcher.core.health.canary import find_canary_stall, format_canary_commands
 from swarmbus.dispatcher.core.health.context import (
     IssueContext,
@@ -117,7 +117,7 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
     remedies = (*rollback, fix, resume) if reason.has_failed else (resume, suggest("change the spec"), *rollback)
     awaited = "user action" if paused else "the update to complete"
     if paused and reason.has_failed:
-        awaited = get_stack_history().describe_update_owner(view, service) or awaited
+        awaited = describe_update_owner(view, service) or awaited
     yield Issue(
         about=name,
         state=status.state.value,

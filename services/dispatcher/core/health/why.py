@@ -12,7 +12,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_node, find_service, find_task, format_full_task_name
-from swarmbus.dispatcher.core.base.rules_part import get_stack_history
+from swarmbus.dispatcher.core.base.stack_history import describe_progress, list_stack_releases
 from swarmbus.dispatcher.core.health.autoscaling import explain_scaling, find_scaling_problems
 from swarmbus.dispatcher.core.health.canary import explain_canary, find_canary_stall
 from swarmbus.dispatcher.core.health.certificates import diagnose_certificates
@@ -69,7 +69,7 @@ def find_stack(view: StoreView, ref: str) -> str:
                 return ""
     has_services = name in map(get_stack_name, view.services.values())
     is_expected = any(part.has_stack(view, name) for part in load_parts(HealthPart))
-    return name if has_services or is_expected or get_stack_history().has_stack(view, name) else ""
+    return name if has_services or is_expected or list_stack_releases(view, name) else ""
 
 
 def start_reply(view: StoreView, obj: Service | Task | Node) -> WhyReply:
@@ -96,7 +96,7 @@ def why_stack(context: IssueContext, stack: str) -> Iterator[WhyReply]:
         findings=tuple(islice(findings or _restate_issues(reply, own), FINDINGS_MAX)),
         issues=tuple(issue for issue in listed if issue.key in keys),
         notes=(
-            *get_stack_history().describe_progress(context.view, stack),
+            *describe_progress(context.view, stack),
             *describe_active_operations(context, stack=stack),
             *(*part.describe_stack(context, stack) for part in load_parts(HealthPart)),
         ),

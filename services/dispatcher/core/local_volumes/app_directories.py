@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import has_failed_deployment
 from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node, is_tied_to_volume
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, get_slot_key
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_up, is_task_active
 from swarmbus.kit.model.objects import Service, Task
@@ -35,7 +34,7 @@ def get_app_role(view: StoreView, service: Service) -> AppRole:
     if not is_job(service.spec) or not get_app_directory(service.spec.task):
         return AppRole.SERVICE
     is_own = is_unscheduled_job(service.spec) and ONE_OFF_LABEL not in service.spec.annotations.labels
-    is_due = is_own and not any(part.has_failed_deployment(view, service) for part in load_parts(RulesPart))
+    is_due = is_own and not has_failed_deployment(view, service)
     return AppRole.JOB if is_due else AppRole.TRANSIENT
 
 

@@ -23,7 +23,7 @@ from functools import cache, partial
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import replaces_broken_version
 from swarmbus.dispatcher.core.local_volumes.affinity import can_overlap_on_volumes, find_pinned_node, starts_first
 from swarmbus.dispatcher.core.orchestrator.lease_order import find_replaceable_slots
 from swarmbus.dispatcher.core.orchestrator.rotation_crashes import CrashVerdict
@@ -72,7 +72,6 @@ from swarmbus.dispatcher.core.versions.specs import (
     with_current_data,
     with_current_protections,
 )
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task, UpdateStatus
@@ -405,7 +404,7 @@ def _lacks_rollback_target(view: PlannerView, service: Service) -> bool:
     if status is None or status.state is not UpdateState.UPDATING or status.on_failure is not None:
         return False
     rolls_back = get_failure_action(service) is FailureAction.ROLLBACK
-    return rolls_back and any(part.replaces_broken_version(view, service) for part in load_parts(RulesPart))
+    return rolls_back and replaces_broken_version(view, service)
 
 
 def _update_reason_step(service: Service, reason: UpdateReason) -> AtomicWriteStep:

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import is_version_retained
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.versions.secret_rotation import is_rotating_secrets
 from swarmbus.dispatcher.core.versions.specs import iter_secret_and_config_ids
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import ConfigId, SecretId, ServiceId, build_spec_version_id
 from swarmbus.kit.model.objects import Config, Secret, Service, Task
 from swarmbus.kit.state.state import ObjectChangeEvent
@@ -101,13 +100,14 @@ class SecretConfigVersionCollector:
         steps: list[AtomicWriteStep] = []
         for key in keys:
             obj = view.secrets.get(SecretId(str(key))) or view.configs.get(ConfigId(str(key)))
-            if obj is not None and obj.superseded_by is not None and obj.id not in used and not _is_retained(view, obj):
+            if (
+                obj is not None
+                and obj.superseded_by is not None
+                and obj.id not in used
+                and not is_version_retained(view, obj)
+            ):
                 steps.append(AtomicWriteStep(key=key, removes=(obj,)))
         return ReconcilePlan(steps=steps)
-
-
-def _is_retained(view: PlannerView, version: Secret | Config) -> bool:
-    return any(part.is_version_retained(view, version) for part in load_parts(RulesPart))
 
 
 def _referenced_secret_config_ids(view: PlannerView) -> Iterator[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_service
-from swarmbus.dispatcher.core.base.rules_part import get_stack_history
+from swarmbus.dispatcher.core.base.stack_history import list_removed_logins
 from swarmbus.dispatcher.core.permissions.image_logins import find_image_logins, iter_logins
 from swarmbus.dispatcher.core.permissions.images import find_foreign_images, find_registry_denial
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
@@ -56,7 +56,7 @@ def _find_stack_login(state: StoreState, spec: ServiceSpec) -> str:
     """Return the login for a new service, such as a one-off task, a renamed service, or one that a rollback creates."""
     stack, image = spec.annotations.labels.get(STACK_LABEL), spec.task.container.image
     others = [each.spec for each in state.services.values() if get_login(each.spec) and get_stack_name(each) == stack]
-    removed = get_stack_history().list_removed_logins(state, stack) if stack else ()
+    removed = list_removed_logins(state, stack) if stack else ()
     if not stack or not find_repository_login(image, (*others, *removed)):
         return ""
     protection = Protection(state)

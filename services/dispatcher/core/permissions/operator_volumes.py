@@ -21,13 +21,13 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from swarmbus.dispatcher.core.base.records import RecordKind
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
-from swarmbus.dispatcher.core.permissions.protection import Protection
+from swarmbus.dispatcher.core.base.stack_history import list_stack_releases
+from swarmbus.dispatcher.core.permissions.protection import Protection, list_operator_scopes, select_covering_scopes
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.extensions import OPERATOR_VOLUMES_KIND
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Extension, Resource, Service, SpecVersion
+from swarmbus.kit.model.objects import Extension, Resource, Service, SpecVersion, get_stack_name
+from swarmbus.kit.model.releases.records import ReleaseState, decode_releases
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.registry_addresses import may_resolve_locally
 from swarmbus.kit.model.storage.local_volumes import has_mounts, list_volume_sources
@@ -62,8 +62,19 @@ def build_operator_record(view: StoreView, service: Service) -> tuple[Extension 
 def build_restored_record(view: StoreView, service: Service) -> tuple[Extension | Resource, ...]:
     """Return the record for an admin's write of a service, which needs one only as a part of a rollback."""
     puts = build_operator_record(view, service)
-    is_restored = puts and any(part.may_restore_operator_spec(view, service) for part in load_parts(RulesPart))
+    is_restored = puts and _may_restore_operator_spec(view, service)
     return puts if is_restored and not Protection(view).list_privileges(service.spec) else ()
+
+
+def _may_restore_operator_spec(view: StoreView, service: Service) -> bool:
+    """Return whether a service is about to be written by a rollback, with a spec that may be an operator's."""
+    records = decode_releases(list_stack_releases(view, get_stack_name(service)))
+    active = (each.release for each in records if each.release.state.is_active)
+    if not any(each.restores or each.state is ReleaseState.ROLLING_BACK for each in active):
+        return False
+    # An operator may also have changed a removed service outside of any release.
+    is_in_doubt = service.id not in view.services and bool(select_covering_scopes(list_operator_scopes(view), service))
+    return is_in_doubt or any(each.author is not None for each in records)
 
 
 def list_isolated_volumes(view: StoreView, spec: SpecVersion) -> tuple[str, ...]:

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from functools import cached_property
 
-from swarmbus.dispatcher.core.base.rules_part import RulesPart, get_stack_history
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import list_removed_services
 from swarmbus.dispatcher.core.permissions.reserved_hostnames import read_reserved_ports
-from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.ids import ServiceId
@@ -34,6 +34,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     list_volume_sources,
 )
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.state.route_claims import RouteClaims
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.kit.state.view import StoreView
 
@@ -58,7 +59,7 @@ class Protection:
                 self.services.append(service)
         # Without this, an operator could claim the name and volumes of a removed privileged service before a rollback
         # restores it.
-        removed = get_stack_history().list_removed_services(view)
+        removed = list_removed_services(view)
         self.restorable = [each for each in removed if self.list_privileges(each.spec)]
         """The privileged specs that a rollback may create again, which are protected like existing services."""
         for spec in (each.spec for each in self.restorable):

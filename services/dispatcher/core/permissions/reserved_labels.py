@@ -20,6 +20,7 @@ from typing import Final
 from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType, LabelPermissions
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.kit.features import load_parts
+from swarmbus.kit.model.attachments import ATTACHMENTS_LABEL
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking import engine_names
 from swarmbus.kit.model.networking.ingress import LABELS as INGRESS_PREFIX
@@ -30,6 +31,8 @@ from swarmbus.kit.model.objects import Config
 from swarmbus.kit.model.port_protections import DROP_LABEL
 from swarmbus.kit.model.previous_release.linked_paths import MOVE_LABEL
 from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
+from swarmbus.kit.model.releases.records import RELEASE_STACK_LABEL, RELEASE_STATE_LABEL
+from swarmbus.kit.model.releases.verify_settings import VERIFY_LABEL_PREFIX
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.scaling_specs import METRIC_LABEL
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
@@ -55,6 +58,7 @@ from swarmbus.kit.model.workloads.leases import LEASE_LABEL, LEASE_SCOPE_LABEL, 
 from swarmbus.kit.model.workloads.manager_tasks import MANAGER_TASK_LABEL
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_LABEL
+from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
 from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
@@ -153,6 +157,11 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     # Operators can set ingress labels, because the port options that result from them are checked later.
     INGRESS_PREFIX: ON_SERVICES,
     DEPLOYED_LABEL: ON_SERVICES,
+    ATTACHMENTS_LABEL: ON_SERVICES,
+    DECLARED_SIZE_LABEL: ON_SERVICES,
+    VERIFY_LABEL_PREFIX: ON_SERVICES,
+    RELEASE_STACK_LABEL: ADMINS_ONLY,
+    RELEASE_STATE_LABEL: ADMINS_ONLY,
     "swarmbus.program": ON_SERVICES,
     **dict.fromkeys(VERSION_LABELS, REMOVABLE),
     # The web process converts these labels to spec fields, which have their own checks. A stored one has no effect.

@@ -13,10 +13,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from functools import cached_property
 
-from swarmbus.dispatcher.core.base.rules_part import get_stack_history
+from swarmbus.dispatcher.core.base.stack_history import list_admin_images
 from swarmbus.dispatcher.core.permissions.dns_names import NeighborNames, find_dns_name_conflicts
 from swarmbus.dispatcher.core.permissions.images import collect_images, find_foreign_images
-from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, Problem
 from swarmbus.kit.model.networking.route_costs import PROXY_LABELS
 from swarmbus.kit.model.objects import Config, Network, Secret, Service, get_spec_stack, get_stack_name
@@ -27,6 +26,7 @@ from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.workloads.stack_expiry import ANY_SLOT, VOLUMES
+from swarmbus.kit.state.route_claims import RouteClaims
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
@@ -86,7 +86,7 @@ class StackIsolation(StackOwnership):
 
     def _list_admin_images(self, stack: str) -> Collection[str]:
         if stack not in self._admin_images and matches_any_stack(stack, self.user.stacks):
-            self._admin_images[stack] = get_stack_history().list_admin_images(self._state, stack)
+            self._admin_images[stack] = list_admin_images(self._state, stack)
         return self._admin_images.get(stack, ())
 
     def _find_reference_problems(self, claims: Claims, granted: Claims, stack: str) -> Iterator[Problem]:

@@ -1,4 +1,4 @@
-"""Records releases, limits their history, and decides who may read them. ``features/releases/controller.py`` runs them.
+"""Records releases, limits their history, and decides who may read them. ``shell/releases.py`` runs them.
 
 A release's writes are sent as its user's requests, so they need no permission rules here.
 """
@@ -7,20 +7,20 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import dropwhile
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.release_status import TEXT_LENGTH_MAX, end_release, with_status
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions.dropped_grants import list_unused_grants, revoke_stack_grants
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.dispatcher.core.releases import rollback_targets
 from swarmbus.dispatcher.core.releases.plan_validation import (
-    TEXT_LENGTH_MAX,
     check_stack_access,
     list_used_configs,
     select_retained_configs,
@@ -30,7 +30,6 @@ from swarmbus.dispatcher.core.releases.plan_validation import (
 from swarmbus.dispatcher.core.releases.sharing import finish_sharing, with_shared_origin
 from swarmbus.dispatcher.core.releases.verified_targets import with_verified_targets
 from swarmbus.kit.errors import (
-    Code,
     Details,
     InvalidArgument,
     NotFound,
@@ -47,20 +46,19 @@ from swarmbus.kit.messages.releases import (
 )
 from swarmbus.kit.model.actors import split_actor
 from swarmbus.kit.model.derived_ids import derive_object_id
+from swarmbus.kit.model.extensions import RELEASE_KIND
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
-from swarmbus.kit.model.objects import Extension, Object, Resource, get_stack_name
+from swarmbus.kit.model.objects import Extension, Resource, get_stack_name
 from swarmbus.kit.model.releases.changes import summarize_plan
 from swarmbus.kit.model.releases.commits import with_commit
 from swarmbus.kit.model.releases.records import (
     BASELINE_SOURCE,
     PARTIAL_RELEASES_MAX,
     REJECTION_S,
-    RELEASE_KIND,
     RELEASE_KIND_SPEC,
     RELEASES_MAX,
     Release,
     ReleaseChange,
-    ReleaseError,
     ReleasePlan,
     ReleaseRecord,
     ReleaseState,
@@ -68,7 +66,6 @@ from swarmbus.kit.model.releases.records import (
     check_is_latest,
     concurrent_change_error,
     decode_releases,
-    describe_lost_access,
     encode_release,
     get_release_stack,
     has_release_failed,
@@ -99,7 +96,6 @@ APPLYING_S: Final = 10.0
 REMOVED_MAX: Final = 100
 _RECORD_BYTES_MAX: Final = PACKED_PLAN_BYTES_MAX + (256 << 10)
 """The size of a new record. The rest of a transaction is reserved for the release's status."""
-_ERRORS_MAX: Final = 20
 _CONCURRENT_S: Final = 10.0
 """A user's rejections within this time come from different pipelines, each of which may send a rollback."""
 _EXTENSION_ID: Final = ExtensionId(derive_object_id(Table.EXTENSION, RELEASE_KIND, ""))
@@ -374,40 +370,6 @@ def _select_over_share(state: StoreState, operator: User, size: int) -> Iterator
             yield record
 
 
-def with_status(record: ReleaseRecord, status: ReleaseStatus, now: float) -> ReleaseRecord:
-    plan, is_ended = record.unpack_plan(), not status.state.is_active
-    # A rollback skips canary steps, so it must not restore a version that may never have been promoted.
-    is_promoted = status.state is ReleaseState.SUCCEEDED or not any(spec.update.canary for spec in plan.specs.values())
-    release = replace(
-        record.release,
-        state=status.state,
-        finished_at=now if is_ended else 0.0,
-        failed_services=tuple(each.service for each in status.errors if each.service),
-        can_restore=is_ended and is_promoted and status.applied == len(plan.steps) and not record.release.is_partial,
-    )
-    errors = (
-        replace(each, message=_explain_error(record, each)[: 4 * TEXT_LENGTH_MAX], notes=_shorten(each.notes))
-        for each in (*status.errors[: _ERRORS_MAX - 1], *status.errors[_ERRORS_MAX - 1 :][-1:])
-    )
-    status = replace(status, errors=tuple(errors), warnings=_shorten(status.warnings[:_ERRORS_MAX]))
-    if is_ended:
-        record = replace(record, packed_plan=pack_plan(without_credentials(plan)), removed_logins=())
-    elif plan.rotations and status.has_rotated:
-        record = replace(record, packed_plan=pack_plan(replace(plan, rotations=())))
-    return replace(record, release=release, status=status)
-
-
-def _explain_error(record: ReleaseRecord, error: ReleaseError) -> str:
-    """The gateway's text addresses the release's user, who can no longer read it."""
-    if error.code != Code.UNAUTHENTICATED:
-        return error.message
-    return f"release {record.release.number} was stopped, because {describe_lost_access(record.release)}"
-
-
-def _shorten(notes: Iterable[str]) -> tuple[str, ...]:
-    return tuple(each[:TEXT_LENGTH_MAX] for each in notes)
-
-
 def update_status(state: StoreState, release_id: ResourceId, status: ReleaseStatus, now: float) -> tuple[Op, ...]:
     """Return the write that stores a release's progress, or none if the release has finished or was removed."""
     resource = state.resources.get(release_id)
@@ -425,21 +387,6 @@ def update_status(state: StoreState, release_id: ResourceId, status: ReleaseStat
     return build_update_op(replace(resource, spec=encode_release(record).spec)), *finish_sharing(state, record, now)
 
 
-def _end_release(record: ReleaseRecord, reason: str) -> ReleaseStatus:
-    """Return the status of a release that is stopped, so that it can't change or roll back a newer version."""
-    error = ReleaseError(code=Code.CONFLICT, message=f"release {record.release.number} {reason}")
-    state = ReleaseState.FAILED if record.status.errors else ReleaseState.SUPERSEDED
-    return replace(record.status, state=state, errors=(*record.status.errors, error), awaiting_promotion=())
-
-
-def stop_restored_release(obj: Object, now: float) -> Object:
-    """Return an object of a backup. A release that was active fails, because the cluster restores what was serving."""
-    for record in decode_releases([obj] if isinstance(obj, Resource) and is_active_release(obj) else ()):
-        status = _end_release(record, "was stopped by a restore of the cluster")
-        return encode_release(with_status(record, replace(status, state=ReleaseState.FAILED), now))
-    return obj
-
-
 def find_superseded(records: Sequence[ReleaseRecord]) -> Iterator[tuple[ResourceId, set[str], ReleaseStatus | None]]:
     """Yield each of a stack's active releases with the services for which a newer release has another result.
 
@@ -454,7 +401,7 @@ def find_superseded(records: Sequence[ReleaseRecord]) -> Iterator[tuple[Resource
             # If one conflict stopped the whole release, its other services would be neither verified nor rolled back.
             # If the release kept the conflicting service, it could roll that service back to the newer release's broken
             # version.
-            yield record.release.id, names, _end_release(record, reason) if _is_replaced(plans[index], names) else None
+            yield record.release.id, names, end_release(record, reason) if _is_replaced(plans[index], names) else None
 
 
 def find_verified(state: StoreState, record: ReleaseRecord) -> set[str]:

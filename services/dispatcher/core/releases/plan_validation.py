@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.base.release_status import TEXT_LENGTH_MAX
 from swarmbus.dispatcher.core.control.services import compute_service_status
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.messages.releases import PLAN_BYTES_MAX
@@ -36,7 +37,6 @@ from swarmbus.kit.state.state import StoreState
 PRUNED_BYTES_MAX: Final = 64 << 10
 """The status repeats these names, without compression."""
 STEPS_MAX: Final = 10_000
-TEXT_LENGTH_MAX: Final = 500
 OPERATOR_SPECS_MAX: Final = 1000
 """The number of specs in an operator's plan that aren't stored yet. Checking one takes almost a millisecond."""
 BACKUPS_BYTES_MAX: Final = 256 << 10

@@ -18,10 +18,10 @@ from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.releases import SaveBuildRequest
 from swarmbus.kit.model.derived_ids import derive_object_id
-from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
+from swarmbus.kit.model.extensions import BUILD_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
-from swarmbus.kit.model.releases.build_records import BUILD_KIND, PACKED_BYTES_MAX, BuildRecord
+from swarmbus.kit.model.releases.build_records import PACKED_BYTES_MAX, BuildRecord
 from swarmbus.kit.model.releases.records import RELEASE_STACK_LABEL, Release, decode_releases
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations

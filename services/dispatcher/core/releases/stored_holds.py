@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import lru_cache
 from itertools import islice
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.protection import Protection
@@ -15,7 +13,7 @@ from swarmbus.dispatcher.core.releases.control import update_status
 from swarmbus.dispatcher.core.tasks.lifecycle import stop_task
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.liveness import is_task_active, is_task_running
-from swarmbus.kit.model.objects import Resource, Service, Task, get_stack_name
+from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.releases.records import ReleaseRecord, ReleaseStatus, decode_releases, is_active_release
 from swarmbus.kit.model.releases.steps import has_step_result
 from swarmbus.kit.model.states import FailureAction, UpdateState
@@ -24,18 +22,6 @@ from swarmbus.kit.model.status.status_text import CHECK_FAILED, with_update_reas
 from swarmbus.kit.model.workloads.traffic_holds import TrafficHold
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Op, build_update_op
-
-
-def read_holds(resource: Resource) -> tuple[TrafficHold, ...]:
-    return _decode_holds(resource.spec.payload) if is_active_release(resource) else ()
-
-
-@lru_cache(maxsize=16)
-def _decode_holds(payload: bytes) -> tuple[TrafficHold, ...]:
-    try:
-        return msgspec.msgpack.decode(payload, type=ReleaseRecord).status.holds
-    except msgspec.DecodeError:
-        return ()
 
 
 def save_status(state: StoreState, release_id: ResourceId, status: ReleaseStatus, now: float) -> tuple[Op, ...]:

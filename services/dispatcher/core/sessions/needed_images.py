@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from swarmbus.dispatcher.core.base.rules_part import RecordedImages, RulesPart
+from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.base.stack_history import RecordedImages, list_recorded_images
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.needed_images import NeededImageList
 from swarmbus.kit.model.ids import ResourceId, ServiceId
@@ -70,7 +71,8 @@ class NeededImageIndex:
 
     def _update_resource(self, resource_id: ResourceId) -> None:
         before, resource = self._records.pop(resource_id, None), self._view.resources.get(resource_id)
-        if resource and (found := [*part.list_recorded_images(resource) for part in load_parts(RulesPart)]):
+        readers = (list_recorded_images, *(part.list_recorded_images for part in load_parts(RulesPart)))
+        if resource and (found := [*read(resource) for read in readers]):
             self._records[resource_id] = found
         if before != self._records.get(resource_id):
             self._list = None

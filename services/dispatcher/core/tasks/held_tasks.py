@@ -8,15 +8,11 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from swarmbus.dispatcher.core.base.rules_part import RulesPart
-from swarmbus.kit.features import load_parts
+from swarmbus.dispatcher.core.base.stack_history import read_holds
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_task_running
 from swarmbus.kit.model.objects import Resource, Service, Task, get_stack_name
 from swarmbus.kit.model.states import UpdateState
-from swarmbus.kit.model.workloads.traffic_holds import TrafficHold
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
@@ -29,7 +25,7 @@ class HeldTasks:
 
     def __init__(self, view: StoreView, service: Service) -> None:
         records = view.resources.values() if is_being_updated(service) and get_stack_name(service) else ()
-        holds = _list_holds(records) if records else ()
+        holds = [*read_holds(record) for record in records]
         self._holds = [(hold, frozenset(hold.passed)) for hold in holds if hold.service_id == service.id]
         is_rollback = service.update_status is not None and service.update_status.state in _ROLLBACKS
         self._restored_version = service.spec_version if is_rollback else None
@@ -49,10 +45,5 @@ class HeldTasks:
 
 def list_changed_holds(event: ObjectChangeEvent) -> list[ServiceId]:
     """Return the services whose hold an event adds, changes, or removes."""
-    old, new = (set(_list_holds([each]) if isinstance(each, Resource) else ()) for each in (event.old, event.new))
+    old, new = (set(read_holds(each) if isinstance(each, Resource) else ()) for each in (event.old, event.new))
     return sorted({hold.service_id for hold in old ^ new})
-
-
-def _list_holds(resources: Iterable[Resource]) -> list[TrafficHold]:
-    readers = [part.list_traffic_holds for part in load_parts(RulesPart) if part.list_traffic_holds]
-    return [*read(each) for each in resources for read in readers]

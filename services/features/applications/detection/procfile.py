@@ -23,7 +23,7 @@ from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import RELEASE, escape_template
 from swarmbus.spec.stack.scaling import render_scaling_keys
-from swarmbus.spec.stack.stack_part import list_service_extensions
+from swarmbus.spec.stack.verify import render_verify_key
 from swarmbus.spec.text_files import read_user_file
 
 PROCFILE: Final = "Procfile"
@@ -273,9 +273,8 @@ def render_stack_file(
                 f"    ports: [{_render_port(port, current)}]",
                 f'    healthcheck: {{test: [TCP, "{port}"], interval: 2s, start_period: 60s}}',
             ]
-        for extension in list_service_extensions():
-            if current and (rendered := extension.render(current)):
-                lines += [f"    {extension.key}: {rendered}"]
+        if current and (verify := render_verify_key(current)):
+            lines += [f"    x-verify: {verify}"]
         if (cron := schedules.get(process_type)) or process_type == RELEASE:
             schedule = f", x-schedule: {_format_yaml({'cron': cron, 'time_zone': 'UTC'})}" if cron else ""
             lines += [f"    deploy: {{mode: replicated-job, restart_policy: {{condition: none}}{schedule}}}"]

@@ -1,6 +1,6 @@
 """Gives a stack's operators control of an application that an admin deployed. Used by ``swarmctl app share``.
 
-One release confines the native processes, and the leader finishes or undoes it (``releases/core/sharing.py``).
+One release confines the native processes, and the leader finishes or undoes it (``core/releases/sharing.py``).
 Database servers aren't changed, so they keep running, and their backups stay admin-only.
 """
 

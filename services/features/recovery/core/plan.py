@@ -15,14 +15,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.adapted_services import (
-    Note,
-    adapt_service,
-    change_specs,
-    filter_nodes,
-    list_host_ports,
-    mark_recovered,
-)
 from swarmbus.dispatcher.core.control.backup import split_into_batches
 from swarmbus.dispatcher.core.local_volumes.affinity import build_unknown_node
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
@@ -106,6 +98,14 @@ from swarmbus.kit.model.workloads.writers import (
 )
 from swarmbus.kit.state.ports import PortIndex
 from swarmbus.kit.state.tables import get_unique_name
+from swarmbus.releases.core.adapted_services import (
+    Note,
+    adapt_service,
+    change_specs,
+    filter_nodes,
+    list_host_ports,
+    mark_recovered,
+)
 
 _Group = tuple[Object, ...]
 Batches = tuple[tuple[StoredObject, ...], ...]

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.adapted_services import Note
 from swarmbus.kit.model.objects import Config, Object, get_spec_stack
 from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec
@@ -17,6 +16,7 @@ from swarmbus.kit.model.text import bracket_host
 from swarmbus.kit.model.workloads.app_variables import RecordEntries, parse_record_revision
 from swarmbus.kit.model.workloads.derivations import read_derivations
 from swarmbus.kit.model.workloads.setting_entries import parse_settings
+from swarmbus.releases.core.adapted_services import Note
 
 _LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1", "[::1]"})
 

@@ -10,13 +10,6 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.adapted_services import (
-    Note,
-    change_specs,
-    filter_nodes,
-    format_scale_command,
-    with_placement,
-)
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, is_global, is_job
@@ -28,6 +21,13 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
+from swarmbus.releases.core.adapted_services import (
+    Note,
+    change_specs,
+    filter_nodes,
+    format_scale_command,
+    with_placement,
+)
 
 
 def hold_service(service: Service) -> tuple[Service, Remedy]:

@@ -8,13 +8,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.adapted_services import (
-    Note,
-    can_run_task,
-    change_specs,
-    filter_nodes,
-    has_driver,
-)
 from swarmbus.dispatcher.core.control.backup import list_volume_slots
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_schedulable
 from swarmbus.features.volume_backups.core.data_items import DataItem
@@ -38,6 +31,13 @@ from swarmbus.kit.model.workloads.constraints import NODE_LABELS, Operator, pars
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.kit.model.workloads.writers import is_turned_off
+from swarmbus.releases.core.adapted_services import (
+    Note,
+    can_run_task,
+    change_specs,
+    filter_nodes,
+    has_driver,
+)
 
 IMAGE_SPACE_FACTOR: Final = 3
 """An image takes space in the image store, and about twice as much again when it is unpacked."""

@@ -11,7 +11,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import format_platform, is_platform_compatible
 from swarmbus.features.swarm_migration.core.steps import Action, Difference, ImportStep
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.liveness import is_node_ready
@@ -23,6 +22,7 @@ from swarmbus.kit.model.states import RestartCondition, TaskState
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.syntax.image_names import without_digest
+from swarmbus.kit.model.workloads.constraints import format_platform, is_platform_compatible
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 
 

@@ -40,6 +40,7 @@ from swarmbus.kit.messages import (
     quotas,
     rebalance,
     registry_logins,
+    releases,
     routes,
     secrets_configs,
     sign_ins,
@@ -445,6 +446,14 @@ RULES: dict[str, StackAccessRule | None] = {
     registry_logins.CHECK_LOGIN.name: _OPEN,
     registry_logins.SET_LOGIN.name: _OWN_LOGIN,
     registry_logins.REMOVE_LOGIN.name: _OWN_LOGIN,
+    # Rules for releases.
+    releases.START_RELEASE.name: _OPEN,  # The leader checks the stack of the plan.
+    releases.REPORT_REJECTION.name: _OWN_STACK,
+    releases.FOLLOW_RELEASE.name: _OWN_STACK,
+    releases.GET_RELEASE.name: _OWN_STACK,
+    releases.LIST_RELEASES.name: _OWN_STACK,
+    releases.SAVE_BUILD.name: _OWN_STACK,
+    releases.LIST_BUILDS.name: _OWN_STACK,
     # Rules for stored operations, whose stacks only the leader knows.
     stored_operations.START_OPERATION.name: _OPEN,
     stored_operations.FOLLOW_OPERATION.name: _OPEN,

@@ -15,7 +15,6 @@ import msgspec
 from swarmbus.kit.model.releases.build_log import LOG_LENGTH_MAX, mask_secrets, shorten_log
 from swarmbus.kit.model.value import Value
 
-BUILD_KIND: Final = "swarmbus-build-record"
 PACKED_BYTES_MAX: Final = 48 << 10
 """The size limit of a log after compression, and that of the versions."""
 _PACKED_LOG_BYTES: Final = 16 << 10

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import Conflict, Problem
 from swarmbus.kit.model.actors import parse_actor_user
 from swarmbus.kit.model.derived_ids import derive_version_id
-from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
+from swarmbus.kit.model.extensions import RELEASE_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import NodeId, ResourceId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Object, Resource
 from swarmbus.kit.model.published_addresses import PublishedAddress
@@ -37,7 +37,6 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.traffic_holds import TrafficHold
 
-RELEASE_KIND: Final = "swarmbus-release"
 RELEASE_KIND_SPEC: Final = ExtensionSpec(
     annotations=Annotations(name=RELEASE_KIND), description="releases of stacks; see `swarmctl stack history`"
 )

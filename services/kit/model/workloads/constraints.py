@@ -12,8 +12,9 @@ from collections.abc import Iterable
 from enum import StrEnum
 from ipaddress import ip_address, ip_network
 
+from swarmbus.kit.model.networking.engine_names import to_engine_architecture
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import Platform, ServiceSpec
 from swarmbus.kit.model.value import Value
 
 NODE_LABELS = "node.labels."
@@ -137,3 +138,14 @@ def is_on_standby(spec: ServiceSpec) -> bool:
 def has_returned(spec: ServiceSpec) -> bool:
     """Return whether Docker Swarm has taken over a service's data. An interrupted move also leaves it on standby."""
     return is_on_standby(spec) and RETURNED_LABEL in spec.annotations.labels
+
+
+def format_platform(platform: Platform) -> str:
+    return f"{to_engine_architecture(platform.architecture)}/{platform.os.lower()}"
+
+
+def is_platform_compatible(wanted: Platform, have: str) -> bool:
+    """Return whether a task built for ``wanted`` runs on a platform, given as text. Empty fields match anything."""
+    arch, _, system = have.partition("/")
+    same_arch = not wanted.architecture or to_engine_architecture(wanted.architecture) == arch
+    return same_arch and (not wanted.os or wanted.os.lower() == system)

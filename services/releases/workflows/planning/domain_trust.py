@@ -11,16 +11,15 @@ from collections.abc import Collection, Iterator, Sequence
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.dispatcher.core.permissions.reserved_hostnames import RESERVATIONS
-from swarmbus.dispatcher.core.permissions.routes import RouteClaims
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.extensions import HOSTNAMES_KIND
+from swarmbus.kit.model.extensions import HOSTNAMES_KIND, get_record_key
 from swarmbus.kit.model.networking.exclusive_hostnames import find_named_overlap
 from swarmbus.kit.model.networking.ingress import effective_port, get_routed_hostnames
 from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, find_https_port
 from swarmbus.kit.model.workloads.setting_entries import parse_settings
+from swarmbus.kit.state.route_claims import RouteClaims
 from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
 
@@ -35,7 +34,7 @@ async def check_new_domains(client: Client, plan: DeploymentPlan, chosen: Collec
     routes = RouteClaims(each for each in await client.services.list() if each.name not in sites)
     # The leader denies the reserved names to every other user.
     records = await client.resources.list(Filters(kinds=(HOSTNAMES_KIND,))) if is_admin else ()
-    reserved = [RESERVATIONS.get_key(each) for each in records]
+    reserved = [get_record_key(each.id) for each in records]
     reasons = {}
     for host in sorted(added.keys() - approved):
         if conflict := next(routes.find_conflicts([added[host]], (), allow_broader=False), None):

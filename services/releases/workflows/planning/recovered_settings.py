@@ -10,7 +10,6 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.adapted_services import adapt_spec, is_recovered, with_placement
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.paused_activities import is_rehearsal
@@ -20,6 +19,7 @@ from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volum
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.model.workloads.service_size import with_size_of
 from swarmbus.operations.context import Context
+from swarmbus.releases.core.adapted_services import adapt_spec, is_recovered, with_placement
 from swarmbus.releases.workflows.planning.plan import ServiceStep
 
 

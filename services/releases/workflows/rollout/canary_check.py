@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from swarmbus.dispatcher.core.canary.observation import CanaryCheck, CheckResult
-from swarmbus.dispatcher.core.releases.canary_checks import combine_results, get_retry_period, judge_port
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.port_responses import RESPONSE_TIMEOUT_S, RETRY_S, HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress
+from swarmbus.kit.model.releases.canary_results import CanaryCheck, CheckResult
 from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.operations.context import Context
+from swarmbus.releases.core.canary_checks import combine_results, get_retry_period, judge_port
 from swarmbus.releases.core.rollout.events import Probe
 from swarmbus.releases.workflows.rollout import http_check
 

@@ -18,13 +18,19 @@ from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import (
     CONDITION_PREFIX,
     PLATFORM,
     driver_capability_name,
-    is_platform_compatible,
     parse_plugin_kind,
     wildcard_plugin_capability,
 )
 from swarmbus.dispatcher.core.scheduler.node_index.task_group import SchedulingGroup
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER, NodeCondition
-from swarmbus.kit.model.workloads.constraints import ENGINE_LABELS, NODE_LABELS, Constraint, Operator, is_known_key
+from swarmbus.kit.model.workloads.constraints import (
+    ENGINE_LABELS,
+    NODE_LABELS,
+    Constraint,
+    Operator,
+    is_known_key,
+    is_platform_compatible,
+)
 
 Filter = Callable[[NodeIndex, SchedulingGroup], Bits]
 

@@ -9,13 +9,12 @@ from operator import attrgetter
 
 import msgspec
 
-from swarmbus.kit.model.networking.engine_names import to_engine_architecture
 from swarmbus.kit.model.objects import EngineDescription, Node
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER, get_node_conditions
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES, iter_engine_plugins
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
-from swarmbus.kit.model.workloads.constraints import ENGINE_LABELS, NODE_LABELS
+from swarmbus.kit.model.workloads.constraints import ENGINE_LABELS, NODE_LABELS, format_platform
 
 PLATFORM = "platform"
 CAPABILITY_PREFIX = "able"
@@ -120,14 +119,3 @@ def parse_plugin_kind(capability: str) -> str | None:
     """Return the plugin kind in a capability name, or None for a driver capability."""
     _, family, rest = capability.split("/", 2)
     return rest.partition("/")[0] if family == "plugin" else None
-
-
-def format_platform(platform: Platform) -> str:
-    return f"{to_engine_architecture(platform.architecture)}/{platform.os.lower()}"
-
-
-def is_platform_compatible(wanted: Platform, have: str) -> bool:
-    """Return whether a task built for ``wanted`` runs on a platform, given as text. Empty fields match anything."""
-    arch, _, system = have.partition("/")
-    same_arch = not wanted.architecture or to_engine_architecture(wanted.architecture) == arch
-    return same_arch and (not wanted.os or wanted.os.lower() == system)

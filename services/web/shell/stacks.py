@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -40,7 +39,7 @@ from swarmbus.web.shell.commands import validate_name
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
 from swarmbus.web.shell.leader_reads import read_from_leader
 from swarmbus.web.shell.role_queue import RoleQueue
-from swarmbus.web.shell.web_part import Route, WebPart
+from swarmbus.web.shell.web_part import Route
 
 _TARGET_STATES: Final = frozenset({ReleaseState.SUCCEEDED, ReleaseState.SUPERSEDED})
 
@@ -109,6 +108,19 @@ class StackHandlers:
         self._context = context
         self._owner = owner
         self._parsing = RoleQueue("stack files to read")
+
+    def routes(self) -> tuple[Route, ...]:
+        return (
+            ("GET", "/ui/releases/{ref}", self.list_releases),
+            ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}", self.get_release),
+            ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}/file", self.get_editable_file),
+            ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}/build", self.get_build_log),
+            ("POST", "/ui/stack/plan-rollback", self.preview_rollback),
+            ("POST", "/ui/stack/rollback", self.roll_back),
+            ("POST", "/ui/stack/plan", self.preview_deploy),
+            ("POST", "/ui/stack/deploy", self.deploy),
+            ("POST", "/ui/stack/remove", self.remove),
+        )
 
     async def list_releases(self, request: web.Request) -> web.StreamResponse:
         """Return a stack's releases, newest first."""
@@ -281,21 +293,3 @@ class StackHandlers:
     async def _list_services(self, stack: str, *, stale: bool = False) -> list[Service]:
         services = await self._context.client.services.list(Filters(labels={STACK_LABEL: stack}), stale=stale)
         return [each for each in services if not is_one_off(each.spec)]
-
-
-def _create_routes(context: HandlerContext, owner: TaskOwner) -> tuple[Route, ...]:
-    handlers = StackHandlers(context, owner)
-    return (
-        ("GET", "/ui/releases/{ref}", handlers.list_releases),
-        ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}", handlers.get_release),
-        ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}/file", handlers.get_editable_file),
-        ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}/build", handlers.get_build_log),
-        ("POST", "/ui/stack/plan-rollback", handlers.preview_rollback),
-        ("POST", "/ui/stack/rollback", handlers.roll_back),
-        ("POST", "/ui/stack/plan", handlers.preview_deploy),
-        ("POST", "/ui/stack/deploy", handlers.deploy),
-        ("POST", "/ui/stack/remove", handlers.remove),
-    )
-
-
-PART = WebPart(create_routes=_create_routes, script=Path(__file__).parent / "static" / "releases.js")

@@ -12,12 +12,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.results import RequestResult
-from swarmbus.dispatcher.core.canary.observation import CanaryCheck, CheckOutcome, CheckResult
+from swarmbus.dispatcher.core.base.stack_history import find_check_plan
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
 from swarmbus.dispatcher.core.releases import control as rules
 from swarmbus.dispatcher.core.releases import stored_builds
 from swarmbus.dispatcher.core.releases.stored_holds import save_status
-from swarmbus.dispatcher.shell.controller_part import ControllerDependencies, ControllerPart
+from swarmbus.dispatcher.shell.controller_part import ControllerDependencies
 from swarmbus.dispatcher.shell.requests import describe_caller
 from swarmbus.dispatcher.shell.stored_work import (
     EVENTS_PER_REPLY_MAX,
@@ -33,6 +33,7 @@ from swarmbus.kit.messages.releases import ReleaseEvent
 from swarmbus.kit.messages.runner import JobRequest
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource, Service
+from swarmbus.kit.model.releases.canary_results import CanaryCheck, CheckOutcome, CheckResult
 from swarmbus.kit.model.releases.records import (
     Release,
     ReleaseError,
@@ -97,7 +98,7 @@ class ReleaseController(StoredWorkController[ReleaseEvent]):
                 await self._canary_changed.wait()
 
     async def _check_canary(self, check: CanaryCheck) -> None:
-        from swarmbus.dispatcher.core.releases.canary_checks import find_check_plan, list_canary_ports  # noqa: PLC0415
+        from swarmbus.releases.core.canary_checks import list_canary_ports  # noqa: PLC0415
         from swarmbus.releases.workflows.rollout.canary_check import check_canary  # noqa: PLC0415
 
         try:
@@ -256,6 +257,3 @@ class ReleaseController(StoredWorkController[ReleaseEvent]):
         await self._commit(lambda: save_status(self._state, release.id, status, self._requests.now()))
         if not status.state.is_active:
             self._log.info("release ended", stack=release.stack, number=release.number, state=status.state.value)
-
-
-PART = ControllerPart(start=ReleaseController)

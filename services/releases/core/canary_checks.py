@@ -7,24 +7,14 @@ from http import HTTPStatus
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.canary.observation import CheckOutcome, CheckResult
-from swarmbus.dispatcher.core.releases.remedies import list_stack_releases
-from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.port_responses import HttpResult, Reach
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
-from swarmbus.kit.model.releases.records import ReleasePlan, decode_releases
+from swarmbus.kit.model.releases.canary_results import CheckOutcome, CheckResult
+from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.state.state import StoreState
-from swarmbus.kit.state.view import StoreView
 from swarmbus.releases.core.rollout import limits
-
-
-def find_check_plan(view: StoreView, service: Service) -> ReleasePlan:
-    """Return the plan whose checks apply to a service: that of its last deployment, or else one with the defaults."""
-    for record in reversed(decode_releases(list_stack_releases(view, get_stack_name(service)))):
-        if not record.release.is_partial and service.name in (plan := record.unpack_plan()).specs:
-            return plan
-    return ReleasePlan(stack="")
 
 
 def list_canary_ports(state: StoreState, service: Service, plan: ReleasePlan) -> list[tuple[PublishedAddress, str]]:

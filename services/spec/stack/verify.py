@@ -6,7 +6,6 @@ from swarmbus.kit.model.releases import verify_settings
 from swarmbus.kit.model.releases.verify_settings import VERIFY_LABEL_PREFIX, VerifySettings, format_verify_settings
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.spec.stack.scalars import parse_field
-from swarmbus.spec.stack.stack_part import ServiceExtension, StackPart
 from swarmbus.spec.stack.yaml_nodes import YamlElement, dump_inline_yaml
 
 VERIFY_KEYS = ("path", "timeout", "stable")
@@ -32,10 +31,3 @@ def render_verify_key(spec: ServiceSpec) -> str:
     """Return the value of a service's ``x-verify`` as YAML, or an empty string if it has no settings."""
     values = format_verify_settings(verify_settings.get_verify_settings(spec))
     return dump_inline_yaml(values).replace("$", "$$") if values else ""
-
-
-PART = StackPart(
-    service_extensions=(
-        ServiceExtension(key="x-verify", read_labels=read_verify_labels, render=render_verify_key, scalar_field="path"),
-    )
-)

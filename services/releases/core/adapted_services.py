@@ -16,7 +16,6 @@ from math import ceil
 
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.scheduler.node_index.node_attributes import format_platform, is_platform_compatible
 from swarmbus.kit.model.networking.ingress import LABELS, effective_port
 from swarmbus.kit.model.objects import Cluster, Node, Service
 from swarmbus.kit.model.spec_edits import replace_labels, replace_task
@@ -30,6 +29,8 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import (
     HELD,
     STANDBY,
+    format_platform,
+    is_platform_compatible,
     parse_constraint,
     satisfies_all_constraints,
 )

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmbus.kit.model.objects import Resource, Service, get_stack_name
+from swarmbus.dispatcher.core.base.stack_history import list_stack_releases
+from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.releases.partial_releases import list_undoable
 from swarmbus.kit.model.releases.records import (
     ReleaseRecord,
     ReleaseState,
     decode_releases,
-    get_release_stack,
-    is_active_release,
     is_same_deployment,
 )
 from swarmbus.kit.model.releases.remedies import suggest_rollback
@@ -19,14 +18,6 @@ from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, is_migration
 from swarmbus.kit.state.view import StoreView
-
-
-def list_stack_releases(view: StoreView, stack: str) -> list[Resource]:
-    return [each for each in view.resources.values() if get_release_stack(each) == stack] if stack else []
-
-
-def list_active_releases(view: StoreView, stack: str) -> list[ReleaseRecord]:
-    return decode_releases(filter(is_active_release, list_stack_releases(view, stack)))
 
 
 def format_stack_rollback(view: StoreView, service: Service, records: Sequence[ReleaseRecord]) -> Remedy:

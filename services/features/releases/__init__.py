@@ -1,1 +1,0 @@
-"""Releases: deploys stacks and applications, verifies them, and rolls them back."""
