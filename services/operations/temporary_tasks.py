@@ -5,13 +5,14 @@ Each caller gets its own service. If a caller is killed, its task expires, and a
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, PermissionDenied
+from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_on_node
 from swarmbus.kit.model.objects import Service
@@ -21,36 +22,33 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.one_off_tasks import READER_COMMAND, READER_LIFETIME_S, is_reader
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.system_services import ONCE, choose_unused_service_name, remove_service_if_exists
+from swarmbus.operations.task_calls import InvalidEvent, ProgramFailed, call_task
 
 _NAME_ATTEMPTS: Final = 20
 
 
-async def run_temporary_task(context: Context, spec: ServiceSpec, command: Sequence[str], action: str) -> bytes:
-    """Return the output of a command in a task with this spec. Raises FailedPrecondition: "cannot ACTION: …"."""
-    async with open_temporary_task(context, spec, action) as run:
-        return await run(command)
+class TemporaryTask(NamedTuple):
+    context: Context
+    id: TaskId
+    action: str
+
+    async def call[Event](self, call: TaskCall[None, Event]) -> Event:
+        """Return a program's reply. Raises FailedPrecondition: "cannot ACTION: …"."""
+        try:
+            return await call_task(self.context, self.id, call)
+        except (ProgramFailed, InvalidEvent) as error:
+            raise FailedPrecondition(f"cannot {self.action}: {error}") from None
+
+
+async def run_temporary_task[Event](
+    context: Context, spec: ServiceSpec, call: TaskCall[None, Event], action: str
+) -> Event:
+    async with open_temporary_task(context, spec, action) as task:
+        return await task.call(call)
 
 
 @asynccontextmanager
-async def open_temporary_task(
-    context: Context, spec: ServiceSpec, action: str
-) -> AsyncIterator[Callable[[Sequence[str]], Awaitable[bytes]]]:
-    """Like ``run_temporary_task``, but yield a function that runs any number of commands."""
-    async with start_temporary_task(context, spec, action) as task_id:
-
-        async def run(command: Sequence[str]) -> bytes:
-            code, out, err = await context.client.exec.run(task_id, command)
-            if code != 0:
-                raise FailedPrecondition(
-                    f"cannot {action}: {err.decode(errors='replace').strip().removeprefix('error: ')}"
-                )
-            return out
-
-        yield run
-
-
-@asynccontextmanager
-async def start_temporary_task(context: Context, spec: ServiceSpec, action: str) -> AsyncIterator[TaskId]:
+async def open_temporary_task(context: Context, spec: ServiceSpec, action: str) -> AsyncIterator[TemporaryTask]:
     """Yield a running task with this spec, which only sleeps."""
     client = context.client
     container = replace(spec.task.container, command=READER_COMMAND, args=())
@@ -62,7 +60,7 @@ async def start_temporary_task(context: Context, spec: ServiceSpec, action: str)
         running = [each for each in await client.services.tasks(created.id) if each.status.state is TaskState.RUNNING]
         if not running:
             raise FailedPrecondition(f"cannot {action}: the task of {created.name} has exited")
-        yield running[0].id
+        yield TemporaryTask(context, running[0].id, action)
     finally:
         await remove_service_if_exists(client, created)
 

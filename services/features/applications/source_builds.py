@@ -92,7 +92,7 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
             result = await job.read(BuildResult)
             # A later error, such as a rejected plan, isn't the build's.
             release = resources.push_async_callback(stack.pop_all().aclose)
-        return NodeImage(result.image_id, result.platforms, job.build.store_image, release), result
+        return NodeImage(result.image_id, result.platforms, job.store_image, release), result
 
     async with AsyncExitStack() as resources:
         with hints_for_app(source.stack, source.deploy_command):

@@ -99,10 +99,6 @@ INSTANT_TAG_PREFIX: Final = "swarmbus-instant-"
 """Tag prefix of a snapshot of a staged copy. The Unix time of its data follows, which precedes restic's own time."""
 RESTIC_RUNTIME: Final = "restic"
 """The name of the runtime with ``bin/restic``. A task without that runtime uses the restic of its node."""
-INSPECT_REPOSITORY: Final = ("swarmctl", "volume", "inspect-repository")
-"""Takes a repository's name and location, and prints a ``Listing``. A failure to list is part of that result."""
-PROBE: Final = ("swarmctl", "volume", "probe")
-READ_SNAPSHOT_FILE: Final = ("swarmctl", "volume", "read-file")
 UNREACHABLE_EXIT_CODE: Final = 5
 """Exit code of a backup that couldn't open its repository or lost the connection to it."""
 RESTORE_TEST_LABEL: Final = "swarmbus.drilled"

@@ -20,6 +20,9 @@ or belongs to another caller. It records an event with the user, the task, and t
 
 from __future__ import annotations
 
+from msgspec import Struct
+from msgspec.structs import replace
+
 from swarmbus.kit.messages.method import MANAGERS, NODES, Call, Empty, Owner, declare_leader_call, declare_leader_stream
 from swarmbus.kit.model.ids import ExecId, TaskId
 from swarmbus.kit.model.states import LogStream
@@ -159,6 +162,24 @@ OPEN = declare_leader_stream("exec.open", OpenExec, ExecOutput, MANAGERS)
 INPUT = declare_leader_call("exec.input", ExecInput, Empty, Owner.DISPATCHER, MANAGERS)
 SERVE = declare_leader_stream("exec.serve", ServeExec, ExecInput, NODES)
 PUBLISH = Call(name="exec.publish", request=ExecOutput, reply=Empty, owner=Owner.DISPATCHER, roles=NODES, leader=True)
+
+
+class TaskCall[Request, Event](Struct, frozen=True, kw_only=True):
+    """Declares a program in a task that exchanges typed messages with its caller (``operations/task_calls.py``).
+
+    Each message is a line of JSON. Both sides ignore unknown fields, because their versions can differ.
+    """
+
+    command: tuple[str, ...]
+    event: object = bytes
+    """The type of the program's messages. ``bytes`` selects its plain output."""
+    has_input: bool = False
+    is_binary: bool = False
+    """Whether each side sends only one message, as msgpack."""
+    event_bytes_max: int = 16 << 20
+
+    def with_arguments(self, *arguments: str) -> TaskCall[Request, Event]:
+        return replace(self, command=(*self.command, *arguments))
 
 
 def is_store_command(act: Act) -> bool:

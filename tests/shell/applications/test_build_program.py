@@ -26,8 +26,9 @@ from swarmbus.features.applications.builders.architectures import TargetArchitec
 from swarmbus.features.applications.builders.node.language import predict_foreign_modules
 from swarmbus.features.applications.builders.python.unusable_packages import build_unusable_error, describe_failed_build
 from swarmbus.features.applications.cli.app import allow_dockerfile
-from swarmbus.features.applications.cluster_builds import client, source_archive
-from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
+from swarmbus.features.applications.cluster_builds import session, source_archive
+from swarmbus.features.applications.cluster_builds.jobs import BUILD
+from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, BuildStatus
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.messages.exec import OutputChunk
@@ -35,6 +36,7 @@ from swarmbus.kit.model.releases.build_log import BuildLog
 from swarmbus.kit.model.states import LogStream
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
+from swarmbus.operations.task_calls import OpenCall
 from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.releases.workflows.planning.build import package_apps
 from swarmbus.releases.workflows.stack.options import DeployOptions
@@ -50,16 +52,16 @@ NEEDS_COMPILER = "[ -n \"$NODE_OPTIONS\" ] || { echo 'sh: 1: gcc: not found'; ex
 class LocalNode:
     """Replaces the leader, a build, and its exec session."""
 
-    node_name, memory_bytes, exit_code = "n1", 1 << 30, None
+    memory_bytes, exit_code = 1 << 30, None
 
     def __init__(self, directory: Path) -> None:
-        self.directory, self.session, self.can_build = directory, self, True
+        self.directory, self.can_build = directory, True
         self.program = PROGRAM.format(str(directory / "cache"))
         self.steps: list[str] = []
         self.lines: list[str] = []
 
     @asynccontextmanager
-    async def open_build(self, _: Context, needs: BuildNeeds) -> AsyncIterator[LocalNode]:
+    async def open_build(self, context: Context, needs: BuildNeeds, report: Any) -> AsyncIterator[session.ClusterBuild]:
         if not self.can_build:
             raise NoBuildNode("no node can build: all are rootless")
         self.needs = needs
@@ -74,8 +76,11 @@ class LocalNode:
             cwd=mkdtemp(dir=self.directory),
             env=env,
         )
+        status = BuildStatus(node_name="n1", memory_bytes=self.memory_bytes)
+        build = session.ClusterBuild(context, "", status, OpenCall(BUILD, self, report), report)
+        build.store_image = self.store_image
         try:
-            yield self
+            yield build
         finally:
             self._process.stdin.close()
             await self._process.communicate()
@@ -120,7 +125,7 @@ class LocalNode:
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> LocalNode:
     request.getfixturevalue("server")
     found = LocalNode(tmp_path)
-    monkeypatch.setattr(client, "open_build", found.open_build)
+    monkeypatch.setattr(session, "open_build", found.open_build)
     monkeypatch.setattr(build_request, "choose_architectures", lambda *_: TargetArchitectures({"x86_64": ("n1",)}))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "local"))
     return found

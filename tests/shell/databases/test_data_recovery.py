@@ -33,9 +33,9 @@ from swarmbus.features.volume_backups.core.branches import Snapshot, SnapshotSum
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import DataItem, ProblemKind, RecoveredItem, RecoverySource
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
-from swarmbus.features.volume_backups.records import INSPECT_REPOSITORY
 from swarmbus.features.volume_backups.workflows import cluster_copies
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
+from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.objects import LocalVolume, Object, Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.stored_operations import OperationScope
@@ -72,11 +72,10 @@ class Bucket:
         cluster.advance_time(120)
         return snapshot.id
 
-    async def run(self, command: Sequence[str]) -> bytes:
-        *arguments, repository, to = command
-        if tuple(arguments) == INSPECT_REPOSITORY:
-            snapshots = tuple(self.snapshots.get((repository, to), ()))
-            return msgspec.json.encode(Listing(snapshots=snapshots, failure=self.failures.get(to)))
+    async def call(self, call: TaskCall[None, Any]) -> Listing | bytes:
+        *arguments, repository, to = call.command
+        if call.event is Listing:
+            return Listing(snapshots=tuple(self.snapshots.get((repository, to), ())), failure=self.failures.get(to))
         if self.damaged.intersection(arguments):
             raise FailedPrecondition("a pack is missing")
         return msgspec.json.encode(FULL)
@@ -86,7 +85,7 @@ class Bucket:
 def bucket(monkeypatch: pytest.MonkeyPatch) -> Bucket:
     @asynccontextmanager
     async def open_task(*_: object) -> AsyncIterator[Any]:
-        yield created.run
+        yield created
 
     created = Bucket()
     monkeypatch.setattr(cluster_copies, "open_temporary_task", open_task)

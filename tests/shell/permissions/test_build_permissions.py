@@ -14,6 +14,7 @@ from swarmbus.dispatcher.shell.runner_jobs import RunnerStopped
 from swarmbus.features.applications.cluster_builds import coordinator, messages, task_status
 from swarmbus.features.applications.cluster_builds.build_spec import list_builds
 from swarmbus.features.applications.cluster_builds.dockerfile.permission import create_grant_spec
+from swarmbus.features.applications.cluster_builds.jobs import BUILD
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages import control
 from swarmbus.kit.messages.exec import Attach, ForwardPort, OpenExec, ReadFiles, RunCommand, WriteFiles
@@ -44,7 +45,7 @@ from tests.support.running import run_async
 ADMIN = replace(OPERATOR, name="ada", role=UserRole.ADMIN, public_key=b"a" * 32)
 VIEWER = replace(OPERATOR, name="vera", role=UserRole.VIEWER, public_key=b"v" * 32)
 PASSWORD_SECRET = next(each.name for each in list_system_secret_types() if each.name)
-PROGRAM = RunCommand(argv=messages.PROGRAM_COMMAND, input=True)
+PROGRAM = RunCommand(argv=BUILD.command, input=True)
 HOST = HostUsage(cpus=1, busy_millicpus=0, memory_bytes=2 << 30, used_memory_bytes=0, available_memory_bytes=1 << 30)
 
 

@@ -9,7 +9,6 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from swarmbus.features.recovery.core import store_service as store
@@ -32,7 +31,7 @@ class Proxy(ThreadingHTTPServer):
 
     def run(self, request: store.AnyStoreRequest) -> store.StoreReply:
         self.requests.clear()
-        return msgspec.msgpack.decode(run_request(msgspec.msgpack.encode(request)), type=store.StoreReply)
+        return run_request(request)
 
 
 class Handler(BaseHTTPRequestHandler):

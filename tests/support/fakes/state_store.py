@@ -7,10 +7,12 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock, Mock
 
+import msgspec
+
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.recovery.core.state_capture import CapturedState, capture_state
-from swarmbus.features.recovery.core.store_service import build_store_service
+from swarmbus.features.recovery.core.store_service import AnyStoreRequest, StoreReply, build_store_service
 from swarmbus.features.recovery.messages import KitSecrets
 from swarmbus.features.recovery.records import Mode, Settings, Status
 from swarmbus.features.recovery.workflows.inspector import Inspector
@@ -28,7 +30,7 @@ SERVER = "s3:http://127.0.0.1:1"
 
 
 class UploadingCluster(MemorySwarm):
-    def __init__(self, run_request: Callable[[bytes], bytes]) -> None:
+    def __init__(self, run_request: Callable[[AnyStoreRequest], StoreReply]) -> None:
         super().__init__(1)
         self.cluster_id = find_cluster(self.state, "").id
         self.settings = Settings(mode=Mode.ENABLED, to=f"{SERVER}/bucket", cluster_id=self.cluster_id, key_id="")
@@ -68,13 +70,14 @@ class UploadingCluster(MemorySwarm):
             self.upload_after(0)
 
 
-def _build_client(destination: ClusterDestination, run_request: Callable[[bytes], bytes]) -> Mock:
+def _build_client(destination: ClusterDestination, run_request: Callable[[AnyStoreRequest], StoreReply]) -> Mock:
     @asynccontextmanager
     async def open_session(*_: object) -> AsyncIterator[Mock]:
         requests = asyncio.Queue[bytes]()
 
         async def output() -> AsyncIterator[Mock]:
-            yield Mock(stream=LogStream.STDOUT, data=run_request(await requests.get()))
+            request = msgspec.msgpack.decode(await requests.get(), type=AnyStoreRequest)
+            yield Mock(stream=LogStream.STDOUT, data=msgspec.msgpack.encode(run_request(request)))
 
         yield Mock(send_all=requests.put, output=output, exit_code=0)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -43,9 +42,7 @@ USER = User(name="ann", role=UserRole.VIEWER, public_key=bytes(32), ends_at=2e9)
 
 class Cluster(UploadingCluster):
     def __init__(self) -> None:
-        super().__init__(
-            lambda x: msgspec.msgpack.encode(self.reply(msgspec.msgpack.Decoder(store.AnyStoreRequest).decode(x)))
-        )
+        super().__init__(self.reply)
         self.requests: list[type] = []
         self.failing: type | None = None
         self.saved: list[store.SaveState] = []

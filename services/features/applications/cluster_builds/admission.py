@@ -11,12 +11,8 @@ from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.protection import Protection, list_operator_scopes
 from swarmbus.features.applications.cluster_builds.build_spec import list_builds, read_claim
 from swarmbus.features.applications.cluster_builds.dockerfile.permission import check_dockerfiles_allowed
-from swarmbus.features.applications.cluster_builds.messages import (
-    EXPORT_COMMAND,
-    PROGRAM_COMMAND,
-    BuildKind,
-    BuildNeeds,
-)
+from swarmbus.features.applications.cluster_builds.jobs import BUILD
+from swarmbus.features.applications.cluster_builds.messages import EXPORT_COMMAND, BuildKind, BuildNeeds
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
 from swarmbus.kit.messages.exec import Act, Measure, RunCommand
 from swarmbus.kit.model import specs
@@ -32,7 +28,7 @@ from swarmbus.kit.state.state import StoreState
 
 REQUESTED_MEMORY_MIN: Final = 128 << 20
 ITEMS_MAX: Final = 64
-_ALLOWED_ACTS: Final = tuple(RunCommand(argv=each, input=True) for each in (PROGRAM_COMMAND, EXPORT_COMMAND))
+_ALLOWED_ACTS: Final = tuple(RunCommand(argv=each, input=True) for each in (BUILD.command, EXPORT_COMMAND))
 
 
 def authorize_build(state: StoreState, user: User | None, needs: BuildNeeds) -> None:

@@ -1,7 +1,7 @@
-"""Defines the messages between a client and the program in a build task, each of which is one line of JSON.
+"""Defines the messages between a client and the program in a build task.
 
 The client sends a job, followed by its source archive. The program sends events, and exits when its input closes.
-Both ignore unknown fields, because their versions can differ. The application's code can forge any event.
+The application's code can forge any event.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ import msgspec
 from msgspec import Struct
 
 from swarmbus.kit.errors import Problem
+from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.specs import Platform
 
 VERSION: Final = 1
 """Increase this if a program that ignores a new field would build the wrong image."""
-EVENT_BYTES_MAX: Final = 1 << 20
 
 
 class Job(Struct, frozen=True, kw_only=True, tag=True):
@@ -48,7 +48,7 @@ class SourceJob(Job, frozen=True, kw_only=True):
     probe: tuple[str, ...] = ()
     """Python's arguments for loading Django's settings.
 
-    If set, nothing is built. Each further line of input has variables, and gets a ``ProbeOutput``.
+    If set, nothing is built. Each further request has variables, and gets a ``ProbeOutput``.
     """
 
 
@@ -100,7 +100,7 @@ class BuildFailure(Struct, frozen=True, tag=True):
 
 
 BuildEvent = LogLine | BuildResult | ProbeOutput | BuildFailure
-
-
-def encode_line(message: object) -> bytes:
-    return msgspec.json.encode(message) + b"\n"
+BuildInput = Job | dict[str, str]
+BUILD: Final = TaskCall[BuildInput, BuildEvent](
+    command=("python3", "-P", "-m", f"{__package__}.program"), event=BuildEvent, has_input=True, event_bytes_max=1 << 20
+)

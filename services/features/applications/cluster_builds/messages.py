@@ -11,7 +11,6 @@ from swarmbus.kit.messages.method import MANAGERS, Owner, declare_leader_call
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.value import Value
 
-PROGRAM_COMMAND: Final = ("python3", "-P", "-m", f"{__package__}.program")
 EXPORT_COMMAND: Final = ("python3", "-P", "-m", f"{__package__}.export")
 START_TIMEOUT_S: Final = 80.0
 DURATION_S_MAX: Final = 3600.0

@@ -6,13 +6,12 @@ import os
 import re
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Final
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
@@ -22,26 +21,27 @@ from swarmbus.features.applications.cluster_builds.dockerfile import buildah
 from swarmbus.features.applications.cluster_builds.export import offer_image
 from swarmbus.features.applications.cluster_builds.image_build import build_app_image
 from swarmbus.features.applications.cluster_builds.jobs import (
-    EVENT_BYTES_MAX,
+    BUILD,
     VERSION,
     BuildEvent,
     BuildFailure,
+    BuildInput,
     DockerfileJob,
     LogLine,
     ProbeOutput,
     SourceJob,
-    encode_line,
 )
 from swarmbus.features.applications.cluster_builds.source_archive import extract_source
 from swarmbus.features.applications.cluster_builds.task_cache import limit_task_cache
 from swarmbus.features.applications.core.build_hints import hints_for_app, retrying_with
-from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable, get_hints
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unavailable, get_hints
 from swarmbus.kit.model.releases.build_log import mask_secrets
 from swarmbus.kit.model.workloads.build_tasks import CACHE_DIR
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_cache_directory
 from swarmbus.operations.packages.runtime_request import RuntimeRequest
+from swarmbus.operations.task_calls import ProgramChannel
 
 _TEXT_LENGTH_MAX: Final = 64 << 10
 _LIMIT_CHECK_S: Final = 0.75
@@ -50,18 +50,13 @@ _HEAP_SHARE: Final = 0.75
 """The part of the memory limit for the heap of Node.js, which otherwise derives its size from the node's memory."""
 
 
-class _Channel:
-    """The connection to the client."""
+class _Channel(ProgramChannel[BuildInput, BuildEvent]):
+    """The connection to the client, which masks secrets."""
 
-    def __init__(self, stdin: IO[bytes], stdout: IO[bytes]) -> None:
-        self.input = stdin
-        self._output = stdout
+    def __init__(self) -> None:
+        super().__init__(BUILD)
         self.secrets: dict[str, str] = {}
         """The values of the build's secrets, by variable name."""
-
-    def send(self, event: BuildEvent) -> None:
-        self._output.write(encode_line(event))
-        self._output.flush()
 
     def report(self, text: str, *, is_output: bool = False) -> None:
         for line in text.removesuffix("\n").split("\n"):
@@ -83,13 +78,10 @@ class _Channel:
 
 def main(cache: str = CACHE_DIR) -> int:
     """Run one job, and wait until the client closes the input."""
-    channel = _Channel(os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb"))
-    # A child process that inherits the standard streams must not read or write messages.
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    os.dup2(2, 1)
+    channel = _Channel()
     with ExitStack() as resources:
         try:
-            job = _read_job(channel.input)
+            job = _read_job(channel)
             for variable, name in (("HOME", "home"), ("XDG_CACHE_HOME", "xdg"), ("TMPDIR", "tmp")):
                 os.environ[variable] = os.path.join(cache, name)
                 os.makedirs(os.environ[variable], exist_ok=True)
@@ -109,12 +101,10 @@ def main(cache: str = CACHE_DIR) -> int:
     return 0
 
 
-def _read_job(stream: IO[bytes]) -> SourceJob | DockerfileJob:
-    job: SourceJob | DockerfileJob | None
-    try:
-        job = msgspec.json.decode(stream.readline(), type=SourceJob | DockerfileJob)
-    except msgspec.DecodeError:
-        job = None
+def _read_job(channel: _Channel) -> SourceJob | DockerfileJob:
+    job: SourceJob | DockerfileJob | None = None
+    with suppress(InvalidArgument):
+        job = channel.receive(SourceJob | DockerfileJob)
     if job is None or job.version > VERSION:
         raise FailedPrecondition(
             "the node has an earlier version, which cannot run this build",
@@ -174,9 +164,9 @@ def _run_job(job: SourceJob, directory: Path, files: Sequence[str], channel: _Ch
     resources.enter_context(retrying_with(lambda: job.retry_command))
     if job.probe:
         with open_settings_probe(request, job.probe) as probe:
-            for line in channel.input:
-                output = probe(msgspec.json.decode(line, type=dict[str, str]))
-                channel.send(ProbeOutput(output and output[-EVENT_BYTES_MAX // 2 :]))
+            while (variables := channel.receive(dict[str, str])) is not None:
+                output = probe(variables)
+                channel.send(ProbeOutput(output and output[-BUILD.event_bytes_max // 2 :]))
         return
     # The heap size isn't in the cache key, because the limit differs for each build.
     heap = {"NODE_OPTIONS": f"--max-old-space-size={int(job.memory_bytes * _HEAP_SHARE) >> 20}"}

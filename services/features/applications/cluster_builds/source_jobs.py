@@ -15,10 +15,9 @@ from swarmbus.features.applications.builders.build_request import create_build_r
 from swarmbus.features.applications.builders.packaging import mask_variables, select_build_variables
 from swarmbus.features.applications.builders.python.project_files import find_workspace_root
 from swarmbus.features.applications.builders.toolchain import BuildRequest
-from swarmbus.features.applications.cluster_builds.client import RunningJob, start_job
 from swarmbus.features.applications.cluster_builds.jobs import SourceJob
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
-from swarmbus.features.applications.cluster_builds.session import NoBuildNode
+from swarmbus.features.applications.cluster_builds.session import ClusterBuild, NoBuildNode, start_job
 from swarmbus.features.applications.core.build_hints import format_retry_command
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments
@@ -91,7 +90,7 @@ async def start_source_job(
     request: BuildRequest,
     report: Callable[[str], None],
     probe: tuple[str, ...] = (),
-) -> AsyncIterator[RunningJob]:
+) -> AsyncIterator[ClusterBuild]:
     """Send a request to a node. This runs none of the application's code, and needs no language runtime."""
     try:
         target = await asyncio.to_thread(request.choose_architectures)

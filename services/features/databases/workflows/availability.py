@@ -26,6 +26,7 @@ from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.databases.workflows import lifecycle, operations, removal
 from swarmbus.features.databases.workflows.runtimes import fetch_architectures
 from swarmbus.kit.errors import Conflict, FailedPrecondition
+from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.status.volume_availability import get_node_display_name
 from swarmbus.operations.context import Context
@@ -120,7 +121,8 @@ async def _pin_earlier_members(context: Context, database: Database) -> None:
 
 async def _inspect_first_volume(context: Context, database: Database, program: Program) -> str:
     spec = specs.build_inspection_spec(database, (await context.client.services.get(database.name)).spec)
-    output = await run_temporary_task(context, spec, (*PROGRAM, program.value), f"read the volume of {database.name}")
+    call = TaskCall[None, bytes](command=(*PROGRAM, program.value))
+    output = await run_temporary_task(context, spec, call, f"read the volume of {database.name}")
     return output.decode(errors="replace").strip()
 
 

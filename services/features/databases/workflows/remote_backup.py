@@ -33,7 +33,6 @@ from swarmbus.features.databases.core.history_selection import is_only_history
 from swarmbus.features.databases.core.placement import select_download_nodes
 from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, build_copy_tags, parse_copy_tags
 from swarmbus.features.databases.core.specs import find_name_problems
-from swarmbus.features.databases.core.task_output import decode_output
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import PROGRAM, Program
@@ -45,7 +44,7 @@ from swarmbus.features.volume_backups.core import snapshot_selection
 from swarmbus.features.volume_backups.core.branches import Snapshot, group_branches
 from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot as DamagedSnapshot
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
-from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
+from swarmbus.features.volume_backups.core.listings import INSPECT_REPOSITORY, PROBE, READ_SNAPSHOT_FILE, ListingFailure
 from swarmbus.features.volume_backups.spec import destinations
 from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_restic_variable_name
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, Backup, BackupStore, is_cluster_job
@@ -163,7 +162,9 @@ async def probe_destination(context: Context, database: Database, existing: Data
     source = jobs.BackupRepository(_name_repository(database.name), where, tuple(given))
     spec = _build_reader(Repository(remote.to, source, image), database.name)
     try:
-        await run_temporary_task(context, spec, (*records.PROBE, source.repository, *where), f"back up to {remote.to}")
+        await run_temporary_task(
+            context, spec, PROBE.with_arguments(source.repository, *where), f"back up to {remote.to}"
+        )
     except FailedPrecondition as error:
         error.add_note("the database was not changed: check the destination and its --backup-secret values")
         if not had_key:  # The new key stays, because the probe may have created a repository with it.
@@ -481,9 +482,8 @@ async def open_repository(
 async def list_remote_copies(context: Context, repository: Repository, name: str) -> list[RemoteCopy]:
     """Return the snapshots in a repository, oldest first. ``name`` is that of the database that they are read for."""
     spec, source = _build_reader(repository, name), repository.source
-    command = (*records.INSPECT_REPOSITORY, source.repository, *source.where)
-    output = await run_temporary_task(context, spec, command, f"read {repository.to}")
-    listing = decode_output(output, Listing, spec.annotations.name)
+    call = INSPECT_REPOSITORY.with_arguments(source.repository, *source.where)
+    listing = await run_temporary_task(context, spec, call, f"read {repository.to}")
     if listing.failure not in {None, ListingFailure.NO_REPOSITORY}:
         raise FailedPrecondition(f"cannot read {repository.to}: {listing.message}")
     if listing.is_partial and not listing.snapshots:
@@ -518,11 +518,11 @@ async def open_manifests(
 ) -> AsyncIterator[Callable[[RemoteCopy], Awaitable[bytes]]]:
     """Yield a function that returns a snapshot's manifest, or no bytes if it has none. It raises FailedPrecondition."""
     location = (MANIFEST_FILE, repository.source.repository, *repository.source.where)
-    async with open_temporary_task(context, _build_reader(repository, name), f"read {repository.to}") as run:
+    async with open_temporary_task(context, _build_reader(repository, name), f"read {repository.to}") as task:
 
         async def read(copy: RemoteCopy) -> bytes:
             try:
-                return await run((*records.READ_SNAPSHOT_FILE, copy.snapshot_id, *location))
+                return await task.call(READ_SNAPSHOT_FILE.with_arguments(copy.snapshot_id, *location))
             except FailedPrecondition as error:
                 if _MISSING_FILE not in str(error):
                     raise

@@ -35,6 +35,7 @@ from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.remote_backup import Download, Repository
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, fetch_architectures
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, SwarmError
+from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.status.backup_messages import format_fallback
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
@@ -297,7 +298,8 @@ async def _fetch_periods(search: _Search, owner: Database, volume: str) -> tuple
         elif archiver is not None and has_rival:
             image, _ = await ensure_database_image(context, owner, None)
             spec = build_archive_inspection_spec(owner, archiver.spec, volume, image)
-            output = await run_temporary_task(context, spec, command, f"read the archive {volume}")
+            call = TaskCall[None, bytes](command=command)
+            output = await run_temporary_task(context, spec, call, f"read the archive {volume}")
         else:  # There is nothing to choose from, and the new server checks the time.
             return (Period(start=0.0, end=search.request.at or await fetch_cluster_time(context)),)
     except (FailedPrecondition, ResourceExhausted) as error:

@@ -10,6 +10,8 @@ from pathlib import Path
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import argument
+from swarmbus.features.recovery.core.store_service import RUN_REQUEST, AnyStoreRequest
+from swarmbus.operations.task_calls import ProgramChannel
 
 
 @declare_command(
@@ -19,8 +21,9 @@ async def _run_request(_context: Context, _flags: argparse.Namespace) -> None:
     from swarmbus.features.recovery.programs.requests import run_request  # noqa: PLC0415 - only for this subcommand
 
     os.environ["TMPDIR"] = str(Path.cwd())  # The files of a killed request are then removed with the task.
-    sys.stdout.buffer.write(run_request(sys.stdin.buffer.read()))
-    sys.stdout.buffer.flush()
+    channel = ProgramChannel(RUN_REQUEST)
+    if request := channel.receive(AnyStoreRequest):
+        channel.send(run_request(request))
 
 
 @declare_command(

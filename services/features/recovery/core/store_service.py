@@ -1,7 +1,6 @@
 """Defines the state store: its service, and the requests that the leader runs in its task.
 
-A request is the input of ``RUN_REQUEST``, and a ``StoreReply`` is its output. Both are msgpack, so that a truncated one
-is invalid. The storage may be hostile, so the leader trusts only the signed and encrypted parts of a reply.
+The storage may be hostile, so the leader trusts only the signed and encrypted parts of a reply.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ from typing import Final
 
 from swarmbus.features.recovery.system_tasks import StateStoreTask
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -27,7 +27,6 @@ from swarmbus.kit.model.workloads.one_off_tasks import IDLE_COMMAND
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 STORE_SERVICE: Final = "backup-state"
-RUN_REQUEST: Final = ("swarmctl", "backup", "run-request")
 SERVE: Final = ("swarmctl", "backup", "serve-repositories")
 GRANTS_FILE: Final = "grants.json"
 """The file in the working directory of the task to which the leader writes every ``Grant``."""
@@ -175,4 +174,7 @@ AnyStoreRequest = (
     | Prune
     | Poll
     | Verify
+)
+RUN_REQUEST: Final = TaskCall[AnyStoreRequest, StoreReply](
+    command=("swarmctl", "backup", "run-request"), event=StoreReply, has_input=True, is_binary=True
 )

@@ -10,14 +10,11 @@ from __future__ import annotations
 
 import fcntl
 import os
-import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, nullcontext, redirect_stdout, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile, TemporaryDirectory
 from typing import Final, assert_never
-
-import msgspec
 
 from swarmbus.features.recovery.core import store_service as store
 from swarmbus.features.recovery.core.store_service import IMAGES, STATES, StoreReply
@@ -37,7 +34,7 @@ from swarmbus.features.volume_backups.core.listings import Listing
 from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
 from swarmbus.features.volume_backups.programs.restic import PROBE_STALL_S, STALL_S, ResticRepository
 from swarmbus.features.volume_backups.records import CLUSTER_RETENTION
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError, Unavailable
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, PermissionDenied, SwarmError, Unavailable
 from swarmbus.kit.model.storage.volume_copies import CACHE
 from swarmbus.kit.model.stored_operations import StoredError
 from swarmbus.kit.model.syntax.image_names import get_store_key
@@ -55,26 +52,18 @@ class _Label(Value, frozen=True, kw_only=True):
     """The store keys of the images that a state needs."""
 
 
-def run_request(encoded: bytes) -> bytes:
-    """Run a request in the task's working directory, and return the reply. Raises InvalidArgument."""
-    try:
-        request: store.AnyStoreRequest = msgspec.msgpack.Decoder(store.AnyStoreRequest).decode(encoded)
-    except msgspec.DecodeError as error:
-        raise InvalidArgument(f"the input is not a valid request: {error}") from None
+def run_request(request: store.AnyStoreRequest) -> StoreReply:
+    """Run a request in the task's working directory."""
     is_slow = isinstance(request, store.SaveImages | store.RestoreImages | store.Prune)
     is_inspection = isinstance(request, store.Poll | store.Verify)  # It locks one repository at a time.
     try:
-        with (
-            nullcontext() if is_inspection else _lock_repository(IMAGES if is_slow else STATES),
-            redirect_stdout(sys.stderr),
-        ):
-            reply = _dispatch(request)
+        with nullcontext() if is_inspection else _lock_repository(IMAGES if is_slow else STATES):
+            return _dispatch(request)
     except SwarmError as error:
         is_unreachable = isinstance(error, Unavailable | PermissionDenied)
-        reply = StoreReply(error=StoredError.from_error(error), is_unreachable=is_unreachable)
+        return StoreReply(error=StoredError.from_error(error), is_unreachable=is_unreachable)
     except OSError as error:
-        reply = StoreReply(error=StoredError.from_error(FailedPrecondition(str(error))))
-    return msgspec.msgpack.encode(reply)
+        return StoreReply(error=StoredError.from_error(FailedPrecondition(str(error))))
 
 
 @contextmanager

@@ -32,27 +32,23 @@ from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestinatio
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.specs import Annotations
-from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.model.syntax.time_format import format_timestamp
-from swarmbus.kit.model.text import describe_program_failure
+from swarmbus.kit.model.text import get_last_line
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.manager_tasks import constrain_to_managers
-from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.cluster_backup.file import SALT_BYTES, decrypt_backup, encrypt_backup
 from swarmbus.operations.context import Context
-from swarmbus.operations.temporary_tasks import start_temporary_task
+from swarmbus.operations.task_calls import ProgramFailed, call_task
+from swarmbus.operations.temporary_tasks import open_temporary_task
 
 START_TIMEOUT_S: Final = 120.0
 _POLL_S: Final = 0.25
-_REPLY_BYTES_MAX: Final = 16 << 20
 _STATE_BYTES_MAX: Final = 2 << 30
-_ERROR_BYTES_MAX: Final = 500
 _SCRYPT_COST: Final = 2
 """The master key is random, so a higher cost would only take the leader's memory and time."""
 
@@ -109,8 +105,8 @@ async def probe(context: Context, destination: ClusterDestination) -> tuple[str,
     spec = store.build_store_service(destination)
     task = replace(spec.task, container=replace(spec.task.container, labels={}))
     spec = replace(spec, annotations=Annotations(name="list-backups-probe"), task=task)
-    async with start_temporary_task(context, constrain_to_managers(spec), "test the destination") as task_id:
-        reply = await _run_in_task(context, task_id, store.Probe(to=destination.to))
+    async with open_temporary_task(context, constrain_to_managers(spec), "test the destination") as prober:
+        reply = await _run_in_task(context, prober.id, store.Probe(to=destination.to))
     return tuple(sorted({x.cluster_id for x in map(decode_unverified_entry, reply.records.values()) if x is not None}))
 
 
@@ -281,24 +277,16 @@ async def _wait_for_task(context: Context, destination: ClusterDestination) -> T
 
 
 async def _run_in_task(context: Context, task_id: TaskId, request: store.AnyStoreRequest) -> store.StoreReply:
-    limit = _STATE_BYTES_MAX if isinstance(request, store.ReadState) else _REPLY_BYTES_MAX
-    output, errors, command = bytearray(), b"", RunCommand(argv=store.RUN_REQUEST, input=True)
+    call = store.RUN_REQUEST
+    if isinstance(request, store.ReadState):
+        call = replace(call, event_bytes_max=_STATE_BYTES_MAX)
     try:
-        async with context.client.exec.open(task_id, command) as session, TaskOwner("state store") as owner:
-            owner.spawn("request", session.send_all(msgspec.msgpack.encode(request)))
-            async for chunk in session.output():
-                if chunk.stream is LogStream.STDERR:
-                    errors = (errors + chunk.data)[-_ERROR_BYTES_MAX:]
-                elif len(output) < limit:
-                    output += chunk.data
+        reply = await call_task(context, task_id, call, request)
+    except ProgramFailed as error:
+        kind = FailedPrecondition if 0 < (error.exit_code or 0) < 128 else Unavailable
+        raise kind(f"the command that accesses the backups failed: {get_last_line(error.message)}") from None
     except (FailedPrecondition, NotFound) as error:
         raise Unavailable(f"lost the connection to the task that accesses the backups: {error}") from None
-    try:
-        reply = msgspec.msgpack.decode(output, type=store.StoreReply)
-    except msgspec.DecodeError:
-        cause = describe_program_failure(errors, session.exit_code)
-        kind = FailedPrecondition if 0 < (session.exit_code or 0) < 128 else Unavailable
-        raise kind(f"the command that accesses the backups failed: {cause}") from None
     if reply.error is None:
         return reply
     failure = reply.error.to_error()

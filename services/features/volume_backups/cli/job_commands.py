@@ -15,9 +15,11 @@ import msgspec
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import Command
 from swarmbus.cli.framework.parser import CommandParser, add_boolean_flag
+from swarmbus.features.volume_backups.core.listings import INSPECT_REPOSITORY
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, CHECK_DATABASES, HAS_DUMP
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.storage.volume_copies import CACHE, PREFLIGHT, VOLUME_PATH_VARIABLE
+from swarmbus.operations.task_calls import ProgramChannel
 
 if TYPE_CHECKING:
     from swarmbus.features.volume_backups.programs.restic import ResticRepository
@@ -97,9 +99,9 @@ async def _print_snapshots(context: Context, flags: argparse.Namespace) -> None:
         context.output.print_line(msgspec.json.encode(repository.list_complete_snapshots()).decode())
 
 
-async def _print_listing(context: Context, flags: argparse.Namespace) -> None:
+async def _print_listing(_: Context, flags: argparse.Namespace) -> None:
     with _open_repository(flags) as repository:
-        context.output.print_line(msgspec.json.encode(repository.read_listing()).decode())
+        ProgramChannel(INSPECT_REPOSITORY).send(repository.read_listing())
 
 
 async def _probe_destination(_: Context, flags: argparse.Namespace) -> None:

@@ -1,10 +1,12 @@
-"""Defines the result of listing a repository, which a task passes to a workflow as JSON."""
+"""Defines a repository's listing, and the calls that read a repository in a task."""
 
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Final
 
 from swarmbus.features.volume_backups.core.branches import Snapshot
+from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.value import Value
 
 
@@ -26,3 +28,11 @@ class Listing(Value, frozen=True, kw_only=True):
     failure: ListingFailure | None = None
     message: str = ""
     """The cause of the failure, without credentials."""
+
+
+INSPECT_REPOSITORY: Final = TaskCall[None, Listing](
+    command=("swarmctl", "volume", "inspect-repository"), event=Listing, event_bytes_max=256 << 20
+)
+"""Takes a repository's name and location. A failure to list is part of the result."""
+PROBE: Final = TaskCall[None, bytes](command=("swarmctl", "volume", "probe"))
+READ_SNAPSHOT_FILE: Final = TaskCall[None, bytes](command=("swarmctl", "volume", "read-file"))

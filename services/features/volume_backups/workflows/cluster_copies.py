@@ -14,13 +14,16 @@ from swarmbus.client.build import service_spec
 from swarmbus.features.volume_backups.core import cluster_jobs
 from swarmbus.features.volume_backups.core.branches import Snapshot
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
-from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
+from swarmbus.features.volume_backups.core.listings import (
+    INSPECT_REPOSITORY,
+    READ_SNAPSHOT_FILE,
+    Listing,
+    ListingFailure,
+)
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
 from swarmbus.features.volume_backups.records import (
     CLUSTER_DESTINATION,
-    INSPECT_REPOSITORY,
     OVERRIDES_LABEL,
-    READ_SNAPSHOT_FILE,
 )
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows import jobs
@@ -29,10 +32,9 @@ from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, U
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import DOCKER, VolumeKey, get_volume_reference_names, is_volume_name
-from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.operations.context import Context
 from swarmbus.operations.system_services import with_secrets
-from swarmbus.operations.temporary_tasks import open_temporary_task
+from swarmbus.operations.temporary_tasks import TemporaryTask, open_temporary_task
 
 LISTINGS_MAX: Final = 4
 """The number of repositories that are listed concurrently."""
@@ -116,8 +118,10 @@ def name_repositories(volume: str, job: Service | None) -> dict[VolumeKey, str]:
 class SourceReader:
     """Reads repositories through a temporary task. Calling it lists one."""
 
-    def __init__(self, run: Callable[[Sequence[str]], Awaitable[bytes]], sources: Sequence[RecoverySource]) -> None:
-        self._run, self._sources, self._slots = run, sources, asyncio.Semaphore(LISTINGS_MAX)
+    def __init__(self, task: TemporaryTask, sources: Sequence[RecoverySource]) -> None:
+        self._task = task
+        self._sources = sources
+        self._slots = asyncio.Semaphore(LISTINGS_MAX)
 
     async def __call__(self, source: RecoverySource, repository: str) -> Listing:
         """List a repository without the snapshots that are later than a chosen one, which a predecessor can have."""
@@ -131,18 +135,16 @@ class SourceReader:
 
     async def _list(self, source: RecoverySource, repository: str) -> Listing:
         async with self._slots:
-            output = await self._run((*INSPECT_REPOSITORY, repository, source.destination.to))
-        return decode_json(
-            output, Listing, FailedPrecondition, f"cannot list the backups in {repository}: invalid output"
-        )
+            return await self._task.call(INSPECT_REPOSITORY.with_arguments(repository, source.destination.to))
 
     async def read_file(self, source: RecoverySource, repository: str, snapshot_id: str, path: str) -> bytes:
         """Return a file of a snapshot. Raises DataLoss only if that fails twice while the repository is readable."""
+        read = READ_SNAPSHOT_FILE.with_arguments(snapshot_id, path, repository, source.destination.to)
         failure = ""
         for _ in range(2):
             try:
                 async with self._slots:
-                    return await self._run((*READ_SNAPSHOT_FILE, snapshot_id, path, repository, source.destination.to))
+                    return await self._task.call(read)
             except FailedPrecondition as error:
                 failure = str(error)
             check_listing(await self._list(source, repository))
@@ -157,8 +159,8 @@ async def open_listings(
     first = sources[0].destination
     spec = with_secrets(service_spec(f"list-backups-of-{noun}", command=("true",)), first.task_secrets)
     spec = jobs.constrain_reader(jobs.with_image(spec, first.image))
-    async with open_temporary_task(context, spec, f"list the backups of {noun}") as run:
-        yield SourceReader(run, sources)
+    async with open_temporary_task(context, spec, f"list the backups of {noun}") as task:
+        yield SourceReader(task, sources)
 
 
 def check_listing(listing: Listing) -> Listing:

@@ -11,6 +11,7 @@ import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_node_up, is_task_serving
 from swarmbus.kit.model.objects import Node, Task, get_spec_stack
@@ -30,9 +31,11 @@ from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_visible_volumes
 from swarmbus.operations.one_off_tasks import open_one_off_task
+from swarmbus.operations.task_calls import call_task
 from swarmbus.releases.workflows.planning.plan import ServiceStep
 
 _IDLE_CHECK_S: Final = 120.0
+_CHECK: Final = TaskCall[None, model.ReleaseCheckResult](command=model.CHECK_COMMAND, event=model.ReleaseCheckResult)
 
 
 async def check_app_files(context: Context, steps: Sequence[ServiceStep | ReleaseStep], *, may_drop: bool) -> None:
@@ -114,11 +117,8 @@ async def _check_task(context: Context, task: Task, spec: ServiceSpec) -> model.
     env = tuple(x for x in container.env if x.partition("=")[0] in model.PATH_VARIABLES)
     check = model.ReleaseCheck(image=container.image, env=env, mount_targets=tuple(x.target for x in container.mounts))
     try:
-        _, output, _ = await context.client.exec.run(
-            task.id, (*model.CHECK_COMMAND, msgspec.json.encode(check).decode())
-        )
-        return msgspec.json.decode(output, type=model.ReleaseCheckResult)
-    except (SwarmError, msgspec.DecodeError) as error:
+        return await call_task(context, task.id, _CHECK.with_arguments(msgspec.json.encode(check).decode()))
+    except SwarmError as error:
         if task.id not in {
             each.id for each in await context.client.services.tasks(task.service_id) if is_task_serving(each)
         }:

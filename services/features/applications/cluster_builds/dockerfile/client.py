@@ -13,7 +13,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.build_step import select_credentials
-from swarmbus.features.applications.cluster_builds.client import start_job
 from swarmbus.features.applications.cluster_builds.dockerfile.context_files import (
     ContextFiles,
     copy_context,
@@ -23,6 +22,7 @@ from swarmbus.features.applications.cluster_builds.dockerfile.context_files impo
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult, DockerfileJob
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.messages import BuildKind, BuildNeeds
+from swarmbus.features.applications.cluster_builds.session import start_job
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.objects import get_spec_stack
@@ -111,6 +111,6 @@ async def _build_on_cluster(
     )
     async with start_job(context, needs, job, source.context, files, report) as running:
         result = await running.read(BuildResult)
-        port, digest = await running.build.store_image(result.image_id)
+        port, digest = await running.store_image(result.image_id)
     references = tuple(build_cluster_image_reference(name, port, build.image_stack) for name in build.names)
     return references, RegistryImage(digest=digest, platforms=result.platforms)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmbus.features.applications.builders.python.django import find_manage_script
 from swarmbus.features.applications.builders.python.settings_probe import Probe, open_settings_probe
 from swarmbus.features.applications.builders.toolchain import BuildRequest
-from swarmbus.features.applications.cluster_builds.jobs import ProbeOutput, encode_line
+from swarmbus.features.applications.cluster_builds.jobs import ProbeOutput
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.source_jobs import open_request, select_variables, start_source_job
 from swarmbus.features.applications.core.app_settings import EffectiveSettings
@@ -83,12 +83,12 @@ async def fetch_django_needs(
         has_used_cluster = True
         if await is_masked(on_cluster=True):
             return None
-        outputs: dict[bytes, bytes | None] = {}
+        outputs: dict[tuple[tuple[str, str], ...], bytes | None] = {}
 
         def replay(trial: Mapping[str, str]) -> bytes | None:
-            if (line := encode_line(trial)) not in outputs:
-                raise _MissingOutput(line)
-            return outputs[line]
+            if (variables := tuple(trial.items())) not in outputs:
+                raise _MissingOutput(variables)
+            return outputs[variables]
 
         report("loading Django's settings on the cluster")
         arguments = await asyncio.to_thread(_build_probe_arguments, request, state)
@@ -97,9 +97,9 @@ async def fetch_django_needs(
                 try:
                     return _observe(replay, request, declared, state)
                 except _MissingOutput as missing:
-                    (line,) = missing.args
-                await job.send(line)
-                outputs[line] = (await job.read(ProbeOutput)).output
+                    (variables,) = missing.args
+                await job.program.send(dict(variables))
+                outputs[variables] = (await job.read(ProbeOutput)).output
 
     async with open_request(context, source, report) as opened:
         process = await asyncio.to_thread(find_packages_process, build.folder, file.name, file.services)
