@@ -15,7 +15,7 @@ from contextlib import aclosing, asynccontextmanager
 from swarmbus.client.connection import RUNS_ON_LEADER, ControlConnection
 from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted, SwarmError
 from swarmbus.kit.messages import exec as messages
-from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OutputChunk, TerminalSize
+from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OpenExec, OutputChunk, TerminalSize
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -141,9 +141,12 @@ class Exec:
         self._connection = connection
 
     @asynccontextmanager
-    async def open(self, task_id: TaskId, act: Act) -> AsyncIterator[ExecSession]:
-        """Open an exec session, which closes when the context exits. Raises NotFound or FailedPrecondition."""
-        request = messages.OpenExec(task_id=task_id, act=act)
+    async def open(self, task_id: TaskId, act: Act, *, source: OpenExec | None = None) -> AsyncIterator[ExecSession]:
+        """Open an exec session, which closes when the context exits. Raises NotFound or FailedPrecondition.
+
+        ``source`` is a command in a task on the same node. The node pipes your input through it.
+        """
+        request = OpenExec(task_id=task_id, act=act, source=source)
         async with self._connection.stream(messages.OPEN, request) as outputs:
             yield ExecSession(self._connection, outputs, await anext(outputs))
 

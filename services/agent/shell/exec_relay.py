@@ -16,14 +16,14 @@ from contextlib import aclosing
 import msgspec
 
 from swarmbus.agent.drivers import api
-from swarmbus.agent.shell.exec_sessions import open_exec_session
+from swarmbus.agent.shell.exec_sessions import PipedSession, open_exec_session
 from swarmbus.agent.shell.outbox import publish_output_with_retry
 from swarmbus.agent.shell.tasks import TaskRunner
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, ExecRequest, Measured, OutputChunk
-from swarmbus.kit.model.ids import ExecId
+from swarmbus.kit.model.ids import ExecId, TaskId
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.app_directories import CHECK_COMMAND, ReleaseCheck
 from swarmbus.kit.runtime.clock import Clock
@@ -87,12 +87,15 @@ class ExecRelay:
         if isinstance(act := request.act, messages.RunCommand) and act.argv[:-1] == CHECK_COMMAND:
             await self._check_release(request, act.argv[-1])
             return 0
-        controller = await self._get_running_task_controller(request)
+        controller = await self._get_running_task_controller(request.task_id)
         if isinstance(request.act, messages.Measure):
             await self._stream_task_stats(request, controller, request.act.interval_s)
             return None
         session = await open_exec_session(controller, request.act, self._node_addr)
         try:
+            if (source := request.source) is not None:
+                controller = await self._get_running_task_controller(source.task_id)
+                session = PipedSession(await open_exec_session(controller, source.act, self._node_addr), session)
             async with TaskOwner("conversation") as owner:
                 input_task = owner.spawn("input", self._forward_input(request.conversation_id, session))
                 output_task = owner.spawn("output", self._forward_output(request.conversation_id, session))
@@ -117,11 +120,11 @@ class ExecRelay:
         chunk = OutputChunk(data=msgspec.json.encode(result))
         await self._publish_output(ExecOutput(conversation_id=request.conversation_id, pieces=(chunk,)))
 
-    async def _get_running_task_controller(self, request: ExecRequest) -> api.Controller:
-        found = self._tasks.find(request.task_id)
+    async def _get_running_task_controller(self, task_id: TaskId) -> api.Controller:
+        found = self._tasks.find(task_id)
         if found is None or not TaskState.STARTING <= found[1] <= TaskState.RUNNING:
-            raise api.Failed(f"task {request.task_id} is not running on this node")
-        return await self._tasks.controller(request.task_id)
+            raise api.Failed(f"task {task_id} is not running on this node")
+        return await self._tasks.controller(task_id)
 
     async def _forward_input(self, exec_id: ExecId, session: api.ExecSession) -> None:
         """Forward input until the stream closes."""

@@ -14,9 +14,11 @@ from pathlib import PurePosixPath
 
 from swarmbus.agent.drivers import api
 from swarmbus.agent.shell.port_locator import PortLocator
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.logs import LogOptions
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.runtime.tasks import TaskOwner
 
 CONNECT_TIMEOUT_S = 10.0
 
@@ -58,6 +60,47 @@ async def _open_command_session(controller: api.Controller, command: api.Command
     if not command.argv:
         raise api.Failed("no command specified for the exec session")
     return await controller.open_exec(command)
+
+
+class PipedSession:
+    """Two commands, of which the first one's standard output is the second one's input."""
+
+    def __init__(self, source: api.ExecSession, target: api.ExecSession) -> None:
+        self._source = source
+        self._target = target
+        self._source_exit_code: int | None = None
+        self.write = source.write
+        self.close_input = source.close_input
+        self.resize = target.resize
+
+    async def output(self) -> AsyncGenerator[tuple[LogStream, bytes]]:
+        async with TaskOwner("pipe") as owner, aclosing(self._target.output()) as chunks:
+            owner.spawn("copy", self._copy())
+            async for chunk in chunks:
+                yield chunk
+
+    async def _copy(self) -> None:
+        try:
+            async with aclosing(self._source.output()) as chunks:
+                async for stream, data in chunks:
+                    if stream is LogStream.STDOUT:
+                        await self._target.write(data)
+            self._source_exit_code = await self._source.wait()
+        except SwarmError, OSError:
+            self._source_exit_code = 1
+        await self._target.close_input()
+
+    async def wait(self) -> int | None:
+        """Return the second command's exit code. Raises Failed if its input may have been truncated."""
+        if self._source_exit_code:
+            raise api.Failed(f"the command that supplies the input exited with code {self._source_exit_code}")
+        return await self._target.wait()
+
+    async def close(self) -> None:
+        try:
+            await self._source.close()
+        finally:
+            await self._target.close()
 
 
 class LogFollowSession:

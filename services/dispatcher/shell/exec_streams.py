@@ -128,7 +128,12 @@ class ExecStreams:
     async def _run_session(self, context: Context, request: OpenExec, task: Task) -> AsyncGenerator[ExecOutput]:
         rules = self._rules
         if is_audited_action(request.act):
-            await self._record_audit_event(task, describe_caller(context.caller), describe_exec_action(request.act))
+            caller = describe_caller(context.caller)
+            if (source := request.source) is not None:
+                await self._record_audit_event(
+                    self._state.tasks[source.task_id], caller, describe_exec_action(source.act)
+                )
+            await self._record_audit_event(task, caller, describe_exec_action(request.act))
             task = rules.check(self._state, self._agents.get_connected_nodes(), request)
         exec_id = ExecId(self._ids.new("conversation"))
         pipes = self._pipes[exec_id] = _ExecSessionBuffers()
@@ -136,7 +141,7 @@ class ExecStreams:
         if isinstance(request.act, RunCommand):
             self._count_command(task.service_id, 1)
         try:
-            exec_request = rules.start(exec_id, task, request.act, _get_caller_identity(context.caller))
+            exec_request = rules.start(exec_id, task, request.act, _get_caller_identity(context.caller), request.source)
             assert task.node_id is not None, "a running task has a node"
             self._agents.send_request(task.node_id, exec_request)
             yield ExecOutput(conversation_id=exec_id)

@@ -86,6 +86,8 @@ class OpenExec(Value, frozen=True, kw_only=True):
 
     task_id: TaskId
     act: Act
+    source: OpenExec | None = None
+    """A command on the same node that receives the user's input. Its output becomes the input of ``act``."""
 
 
 class ExecRequest(Value, frozen=True, kw_only=True):
@@ -96,6 +98,7 @@ class ExecRequest(Value, frozen=True, kw_only=True):
     act: Act
     closed: bool = False
     """Whether the user has disconnected, so that the agent must close the exec session."""
+    source: OpenExec | None = None
 
 
 class TerminalSize(Value, frozen=True, kw_only=True):

@@ -33,7 +33,7 @@ from swarmbus.addons.images.archive import (
 from swarmbus.addons.images.store import DIGEST, RELATIVE_PATH, BlobStore, StoreFull, store_for_task
 from swarmbus.client.build import service_spec
 from swarmbus.client.failure_details import add_failure_notes
-from swarmbus.client.task_exec import ExecSession
+from swarmbus.client.task_exec import ExecFailed, ExecSession
 from swarmbus.kit.errors import (
     FailedPrecondition,
     InvalidArgument,
@@ -44,7 +44,7 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, RunCommand
+from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, OpenExec, RunCommand
 from swarmbus.kit.messages.images import RegistryImage, StoreTask
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_task_serving
@@ -92,11 +92,13 @@ class ImageUploadSource(NamedTuple):
 
 
 class StreamedImage(NamedTuple):
-    """An image that another host has. Its ID must be the digest of its configuration."""
+    """An image that a task has. Its ID must be the digest of its configuration."""
 
     image_id: str
-    read_chunks: Callable[[frozenset[str]], AsyncGenerator[bytes]]
-    """Yields the result of ``iter_compressed_chunks`` for the digests to skip."""
+    export: OpenExec
+    """A command that reads the ID and the digests to skip, and prints the result of ``iter_compressed_chunks``."""
+    node_id: NodeId | None
+    """The task's node, if it can pipe the image to its own store. Any other store gets it through this process."""
     prepare: None = None
 
 
@@ -191,7 +193,8 @@ async def upload_image(
     target = await (_open_stack_store(context, stack) if stack else _open_cluster_store(context))
     is_remote = stack or isinstance(source, StreamedImage)
     local = None if is_remote else _find_local_image_store(context.client.socket, target.tasks)
-    candidates = _order_tasks(target.tasks, local)
+    local_node = None if local is None else local[0].node_id
+    candidates = _order_tasks(target.tasks, source.node_id if isinstance(source, StreamedImage) else local_node)
     if isinstance(source, ImageUploadSource) and source.prepare and not source.deferred and len(candidates) > 1:
         candidates = await _put_holders_first(context, source, target._replace(tasks=candidates), local)
     digest = None
@@ -248,7 +251,8 @@ async def copy_image_to_cluster(context: Context, image: str) -> None:
     The caller must trust the image's digest, against which the store verifies the content.
     """
     target = await _open_cluster_store(context)
-    task = _order_tasks(target.tasks, _find_local_image_store(context.client.socket, target.tasks))[0]
+    local = _find_local_image_store(context.client.socket, target.tasks)
+    task = _order_tasks(target.tasks, None if local is None else local[0].node_id)[0]
     name, _, digest = image_names.split_image(image)
     port, _, repository = name.partition(":")[2].partition("/")
     fetch = target._replace(peers_port=int(port)).build_command(StoreOperation.FETCH, digest)
@@ -258,9 +262,9 @@ async def copy_image_to_cluster(context: Context, image: str) -> None:
         raise FailedPrecondition(f"cannot copy {image_names.format_image(image)} to the cluster's store: {reason}")
 
 
-def _order_tasks(tasks: Sequence[StoreTask], local: tuple[StoreTask, BlobStore] | None) -> list[StoreTask]:
-    """Return a stable order, local node first, so that an upload goes to the node that has the unchanged layers."""
-    return sorted(tasks, key=lambda each: (local is None or each is not local[0], each.node_id))
+def _order_tasks(tasks: Sequence[StoreTask], first: NodeId | None) -> list[StoreTask]:
+    """Return a stable order, the image's own node first, so that an upload goes to a node with the unchanged layers."""
+    return sorted(tasks, key=lambda each: (each.node_id != first, each.node_id))
 
 
 async def _put_holders_first(
@@ -484,12 +488,18 @@ async def _upload_via_exec(
     output = {stream: bytearray() for stream in LogStream}
     failures: list[Exception] = []
     async with AsyncExitStack() as stack:
-        chunks = (
-            await stack.enter_async_context(aclosing(source.read_chunks(held)))
-            if isinstance(source, StreamedImage)
-            else iter_compressed_chunks(stack.enter_context(source.opened()), held)
-        )
-        async with context.client.exec.open(task.id, action) as session, TaskOwner("image") as owner:
+        chunks: Iterator[bytes] | AsyncGenerator[bytes]
+        piped = None
+        if isinstance(source, ImageUploadSource):
+            chunks = iter_compressed_chunks(stack.enter_context(source.opened()), held)
+        else:
+            request = "\n".join((source.image_id, *held)).encode()
+            if task.node_id == source.node_id:
+                piped = source.export
+                chunks = iter((request,))
+            else:
+                chunks = await stack.enter_async_context(aclosing(_relay_image(context, source, request)))
+        async with context.client.exec.open(task.id, action, source=piped) as session, TaskOwner("image") as owner:
             owner.spawn("archive", _send_chunks(chunks, session, failures.append))
             async for chunk in session.output():
                 output[chunk.stream] += chunk.data[:ERROR_CHARACTERS_MAX]
@@ -502,6 +512,22 @@ async def _upload_via_exec(
         if session.exit_code:
             raise UploadRejected(stderr.removeprefix("error: "))
     return stdout
+
+
+async def _relay_image(context: Context, source: StreamedImage, request: bytes) -> AsyncGenerator[bytes]:
+    pending = b""
+    async with context.client.exec.open(source.export.task_id, source.export.act) as session:
+        await session.send_all(request)
+        async for chunk in session.output():
+            if chunk.stream is LogStream.STDOUT:
+                pending += chunk.data
+            while len(pending) >= CHUNK_BYTES_MAX:  # Each chunk costs a round trip to the store.
+                yield pending[:CHUNK_BYTES_MAX]
+                pending = pending[CHUNK_BYTES_MAX:]
+    if session.exit_code != 0:
+        kind = FailedPrecondition if session.exit_code == 1 else ExecFailed
+        raise kind(f"cannot read image {source.image_id} from the build: exit code {session.exit_code}")
+    yield pending
 
 
 def _find_local_image_store(control_socket: str, tasks: Sequence[StoreTask]) -> tuple[StoreTask, BlobStore] | None:

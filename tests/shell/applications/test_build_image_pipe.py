@@ -19,7 +19,7 @@ from swarmbus.addons.images.store import BlobStore
 from swarmbus.client.task_exec import Exec
 from swarmbus.features.applications.builders.app_image import PackedApplication, pack_files
 from swarmbus.features.applications.cluster_builds.image_pipe import pipe_image
-from swarmbus.features.applications.cluster_builds.messages import StoredImage
+from swarmbus.features.applications.cluster_builds.messages import ImageTransfer, StoredImage
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, OutputChunk
 from swarmbus.kit.messages.images import StackStore, StoreTask
@@ -39,6 +39,7 @@ class Tasks:
 
     def __init__(self, store: BlobStore, image: PackedApplication) -> None:
         self.store, self.image, self.uploaded_bytes, self.build_error = store, image, 0, ""
+        self.sent_bytes = 0
         self._inputs: dict[str, asyncio.Queue[ExecInput]] = {}
 
     def connect(self) -> Context:
@@ -47,22 +48,27 @@ class Tasks:
         client.tasks.list.return_value = ()
         return Context(client, CallbackReporter(None))
 
-    def pipe(self, image_id: str = "") -> StoredImage:
-        return run_async(pipe_image(self.connect(), "build", image_id or self.image.image_id, "site"))
+    def pipe(self, image_id: str = "", node_id: str = "n1") -> StoredImage:
+        transfer = ImageTransfer(
+            task_id="build", image_id=image_id or self.image.image_id, stack="site", node_id=node_id
+        )
+        return run_async(pipe_image(self.connect(), transfer))
 
     async def call(self, _: object, item: ExecInput) -> None:
+        self.sent_bytes += len(item.data)
         self._inputs[item.conversation_id].put_nowait(item)
 
     @asynccontextmanager
     async def stream(self, _: object, request: OpenExec) -> AsyncIterator[Any]:
-        async with aclosing(self._run(request.task_id, request.act)) as outputs:
+        async with aclosing(self._run(request.task_id, request.act, request.source)) as outputs:
             yield outputs
 
-    async def _run(self, task: str, act: Any) -> AsyncIterator[ExecOutput]:
+    async def _run(self, task: str, act: Any, source: OpenExec | None) -> AsyncIterator[ExecOutput]:
         self._inputs[task], data, code = asyncio.Queue(), b"", 0
         yield ExecOutput(conversation_id=task)
         while act.input and not (item := await self._inputs[task].get()).ended:
             data += item.data
+        data = self._export(data) if source else data
         try:
             output = self._export(data) if task == "build" else self._run_store(act.argv, data)
         except InvalidArgument:
@@ -93,10 +99,12 @@ def tasks(tmp_path: Path) -> Iterator[Tasks]:
         yield Tasks(store, image)
 
 
-def test_image_pipe_sends_only_missing_layers(tasks: Tasks) -> None:
-    digest = tasks.pipe().digest
+@pytest.mark.parametrize("node_id", ["n1", "without-store"])
+def test_image_pipe_sends_only_missing_layers(tasks: Tasks, node_id: str) -> None:
+    digest = tasks.pipe(node_id=node_id).digest
     assert tasks.uploaded_bytes > SIZE
-    assert tasks.pipe().digest == digest
+    assert (tasks.sent_bytes < 100) == (node_id == "n1"), "the runner relays an image only to another node"
+    assert tasks.pipe(node_id=node_id).digest == digest
     assert tasks.uploaded_bytes < SIZE / 50
 
 
@@ -107,7 +115,7 @@ def test_image_pipe_rejects_other_image_than_planned(tasks: Tasks) -> None:
 
 def test_image_pipe_reports_lost_build_instead_of_truncated_archive(tasks: Tasks) -> None:
     tasks.build_error = "the node is gone"
-    assert tasks.pipe() == StoredImage(interruption="the node is gone")
+    assert tasks.pipe(node_id="without-store") == StoredImage(interruption="the node is gone")
 
 
 def pack_with_runtime(directory: Path, code: str) -> PackedApplication:

@@ -199,6 +199,17 @@ def test_build_runs_only_fixed_commands_of_its_owner(owner: User) -> None:
     assert not any(builds.can_exec(owner, act) for act in (*others, *(replace(PROGRAM, **each) for each in changes)))
 
 
+def test_piped_command_needs_same_permission_as_direct_one() -> None:
+    builds = start_build(ADMIN)
+    state = build_state(*list_objects(builds.state))
+    own = OpenExec(task_id=builds.service.id, act=PROGRAM)
+    other = replace(own, act=replace(PROGRAM, argv=("sh",)))
+    assert authorize_exec_session(state, "uid:ada", replace(own, source=own)).source == own
+    for request in (replace(own, source=other), replace(other, source=own)):
+        with pytest.raises(PermissionDenied):
+            authorize_exec_session(state, "uid:ada", request)
+
+
 def test_build_is_closed_to_owner_who_lost_permissions() -> None:
     assert not start_build(ADMIN, is_trusted=True).can_exec(replace(ADMIN, role=UserRole.OPERATOR), PROGRAM)
     assert not start_build(OPERATOR).can_exec(replace(OPERATOR, stacks=("prod",)), PROGRAM)

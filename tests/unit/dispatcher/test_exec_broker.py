@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.brokers.exec import (
     CAUSE_LENGTH_MAX,
@@ -66,6 +67,17 @@ def test_exec_requires_running_task_on_connected_node() -> None:
         ExecBroker().check(swarm.state, {NodeId("n1")}, OpenExec(task_id=TaskId("none"), act=RUN))
     with pytest.raises(FailedPrecondition, match="not connected"):
         ExecBroker().check(swarm.state, set(), OpenExec(task_id=task.id, act=RUN))
+
+
+def test_exec_pipes_only_commands_on_same_node() -> None:
+    swarm = MemorySwarm(2)
+    swarm.create_service(replicas=2)
+    swarm.settle()
+    own, other = (OpenExec(task_id=task_id, act=RUN) for task_id in swarm.state.tasks)
+    ExecBroker().check(swarm.state, set(swarm.state.nodes), replace(own, source=own))
+    for source in (other, replace(own, act=Attach(input=True))):
+        with pytest.raises(InvalidArgument, match="source"):
+            ExecBroker().check(swarm.state, set(swarm.state.nodes), replace(own, source=source))
 
 
 @pytest.mark.parametrize("act", [RunCommand(argv=()), ReadFiles(path=""), WriteFiles(path="")])

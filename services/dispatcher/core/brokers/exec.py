@@ -19,6 +19,7 @@ from swarmbus.kit.messages import exec as messages
 from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, OpenExec, RunCommand
 from swarmbus.kit.model.ids import ExecId, NodeId, TaskId
 from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.app_directories import CHECK_COMMAND
 from swarmbus.kit.model.text import truncate
@@ -61,13 +62,20 @@ class ExecBroker:
             raise FailedPrecondition(f"node {task.node_id} of task {task.id} is not connected")
         if len(self._sessions) >= EXEC_SESSIONS_MAX:
             raise ResourceExhausted(f"too many exec sessions: the limit is {EXEC_SESSIONS_MAX}")
+        if (source := request.source) is not None:
+            if not all(isinstance(act, RunCommand) and act.input for act in (source.act, request.act)):
+                raise InvalidArgument.at("source", "must connect two commands that have input")
+            if self.check(view, connected, source).node_id != task.node_id:
+                raise InvalidArgument.at("source.task_id", f"must be on the node of task {task.id}", source.task_id)
+            if is_outdated(view.nodes[task.node_id]):
+                raise FailedPrecondition(f"cannot connect commands on node {task.node_id}, which runs version 0.5.0")
         return task
 
-    def start(self, exec_id: ExecId, task: Task, act: Act, user: User) -> ExecRequest:
+    def start(self, exec_id: ExecId, task: Task, act: Act, user: User, source: OpenExec | None = None) -> ExecRequest:
         """Start an exec session in a task that ``check`` returned, and return the request for its node."""
         assert task.node_id is not None, "check() verified that the task has a node"
         self._sessions[exec_id] = _ExecSession(node=task.node_id, task=task.id, act=act, user=user)
-        return ExecRequest(conversation_id=exec_id, task_id=task.id, act=act)
+        return ExecRequest(conversation_id=exec_id, task_id=task.id, act=act, source=source)
 
     def end(self, exec_id: ExecId) -> tuple[NodeId, ExecRequest] | None:
         """Close an exec session after its user disconnected or read all output.

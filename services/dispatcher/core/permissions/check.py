@@ -488,6 +488,9 @@ class PermissionCheck:
 
 def authorize_exec_session(state: StoreState, addr: str, request: OpenExec) -> OpenExec:
     """Return the exec request to run for ``Caller.addr``. A feature's rule for its own tasks has precedence."""
+    if request.source is not None:
+        source = authorize_exec_session(state, addr, replace(request.source, source=None))
+        return replace(authorize_exec_session(state, addr, replace(request, source=None)), source=source)
     task, user = state.tasks.get(request.task_id), find_named_user(state, addr)
     version = None if task is None else get_task_spec(state, task)
     if version and any(part.authorize_task_access(version, request.act, user) for part in load_parts(RulesPart)):

@@ -33,8 +33,9 @@ from swarmbus.kit.errors import SwarmError, Unavailable
 from swarmbus.kit.messages.control import CreateServiceRequest
 from swarmbus.kit.messages.host_usage import HostUsage
 from swarmbus.kit.messages.networks import CreateNetworkRequest
-from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId, TaskId
+from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.kit.state.transaction import build_remove_op
 from swarmbus.kit.wire.codec import decode
@@ -181,7 +182,13 @@ class BuildCoordinator(Controller):
         service, claim = found
         if service.id not in self._uploads:
             user = find_named_user(self._state, context.caller.addr)
-            work = self._upload(b"" if user is None else user.public_key, task_id, request.image_id, claim.image_stack)
+            transfer = messages.ImageTransfer(
+                task_id=task_id,
+                image_id=request.image_id,
+                stack=claim.image_stack,
+                node_id=None if is_outdated(self._state.nodes[claim.node_id]) else claim.node_id,
+            )
+            work = self._upload(b"" if user is None else user.public_key, transfer)
             self._uploads[service.id] = request.image_id, self._tasks.spawn(service.id, work)
         image_id, upload = self._uploads[service.id]
         await asyncio.wait((upload,), timeout=CHECK_INTERVAL_S)
@@ -191,11 +198,10 @@ class BuildCoordinator(Controller):
             del self._uploads[service.id]
         return upload.result() if image_id == request.image_id and not upload.cancelled() else StoredImage()
 
-    async def _upload(self, user_key: bytes, task_id: TaskId, image_id: str, stack: str) -> StoredImage:
-        transfer = messages.ImageTransfer(task_id=task_id, image_id=image_id, stack=stack)
+    async def _upload(self, user_key: bytes, transfer: messages.ImageTransfer) -> StoredImage:
         try:
             stored = await self._runner.run(
-                f"{__package__}.image_pipe:transfer_image", transfer, key=task_id, user_key=user_key
+                f"{__package__}.image_pipe:transfer_image", transfer, key=transfer.task_id, user_key=user_key
             )
         except RunnerStopped:
             return StoredImage()  # The client's next request starts the transfer again.

@@ -1,4 +1,4 @@
-"""Passes an image from the build program to the leader, which runs a second command in the same task to read it."""
+"""Passes an image from the build program to a second command in the same task, whose output goes to the image store."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _TASK_DIRECTORY: Final = Path.cwd()
 
 
 def offer_image(image_id: str, archive: Path) -> None:
-    """Make a ``docker save`` archive available to the leader."""
+    """Make a ``docker save`` archive available to ``export_image``."""
     (_TASK_DIRECTORY / image_id).symlink_to(archive)
 
 

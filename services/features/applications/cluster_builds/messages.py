@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from swarmbus.kit.messages.method import MANAGERS, Owner, declare_leader_call
-from swarmbus.kit.model.ids import TaskId
+from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.value import Value
 
 EXPORT_COMMAND: Final = ("python3", "-P", "-m", f"{__package__}.export")
@@ -83,6 +83,8 @@ class ImageTransfer(Value, frozen=True, kw_only=True):
     task_id: TaskId
     image_id: str
     stack: str
+    node_id: NodeId | None
+    """The task's node, unless it runs 0.5.0."""
 
 
 class StoredImage(Value, frozen=True, kw_only=True):

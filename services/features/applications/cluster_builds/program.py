@@ -1,4 +1,4 @@
-"""The program in a build task: receives a job and its source, runs the builders, and offers the image to the leader."""
+"""The program in a build task: receives a job and its source, runs the builders, and offers the image for export."""
 
 from __future__ import annotations
 

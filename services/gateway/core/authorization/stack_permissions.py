@@ -297,6 +297,8 @@ def _authorize_remove_task(bounds: StackScope, request: control.RemoveTaskReques
 
 
 def _authorize_exec(bounds: StackScope, request: OpenExec) -> OpenExec:
+    if request.source is not None:
+        request = replace(request, source=_authorize_exec(bounds, replace(request.source, source=None)))
     if is_store_command(request.act):
         return request  # The leader allows this command only in the stack image store, for the user's stacks.
     return replace(request, task_id=_find_own_task(bounds, request.task_id).id)
