@@ -14,6 +14,7 @@ from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages import control
+from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import USER, Call, Empty, Reply, Request
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.clock import Clock, SystemClock
@@ -402,3 +403,8 @@ async def send_write(client: Client, method: Call[OrderT, Empty], request: Order
 async def call_method(client: Client, method: Call[Request, Reply], request: Request) -> Reply:
     """Call a feature's method that has no public API."""
     return await client._connection.call(method, request)
+
+
+async def send_order[OrderT: Order](client: Client, method: Call[OrderT, Empty], request: OrderT) -> None:
+    """Apply a write that has no public API exactly once."""
+    await client._connection.order(method, request)

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from swarmbus.kit.model.objects import Object, Resource, Service
 from swarmbus.migrations import (
     app_directories,
+    app_records,
     database_servers,
     failed_canaries,
     image_records,
@@ -49,6 +50,7 @@ STEPS: Final[tuple[StoreStep | ServiceStep | ResourceStep | DiskStep, ...]] = (
     StoreStep(failed_canaries.pause_canary),
     ResourceStep(release_authors.add_authorship),
     ServiceStep(app_directories.add_directory),
+    StoreStep(app_records.upgrade_release),
 )
 
 
@@ -70,4 +72,5 @@ def upgrade_objects(objects: Collection[Object], *, is_complete: bool = True) ->
     """Apply all store steps to the objects of a backup, or of one of its parts."""
     services = [each for each in objects if isinstance(each, Service)]
     resources = [each for each in objects if isinstance(each, Resource)] if is_complete else []
-    return [upgrade_object(each, services=services, resources=resources) for each in objects]
+    converted = (app_records.replace_config(stored, objects) for stored in objects)
+    return [upgrade_object(stored, services=services, resources=resources) for stored in converted]

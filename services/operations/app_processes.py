@@ -1,25 +1,23 @@
-"""Finds the processes that a change to an application's variables record affects, and builds their specs."""
+"""Finds the processes that a change to an application's record affects, and builds their specs."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.attachment_keys import is_variable_key
+from swarmbus.kit.model.apps.app import App, AppChange
+from swarmbus.kit.model.apps.rendering import render_changed
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_permitted_completion,
     is_migration,
     is_unscheduled_job,
 )
-from swarmbus.kit.model.workloads.setting_entries import describe_routing_entry
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes
-from swarmbus.operations.variables_record import AppVariables, add_settings, add_variables, apply_changes
 
 
 async def list_lasting_processes(context: Context, app: str) -> list[Service]:
@@ -30,11 +28,8 @@ async def list_lasting_processes(context: Context, app: str) -> list[Service]:
     return [x for x in processes if not is_migration(x, [task for task in tasks if task.service_id == x.id])]
 
 
-async def apply_record_changes(
-    context: Context, specs: Sequence[ServiceSpec], old: AppVariables, changes: VariableChanges
+async def render_change(
+    context: Context, specs: Sequence[ServiceSpec], old: App, change: AppChange
 ) -> Sequence[ServiceSpec]:
-    """Return the processes' specs after these changes. Only a change to a variable replaces their tasks."""
-    new, admin_only = apply_changes(old, changes), await fetch_admin_only(context, specs)
-    if any(map(is_variable_key, changes.values)):
-        specs = [add_variables(each, new, admin_only) for each in specs]
-    return add_settings(specs, new, admin_only) if any(map(describe_routing_entry, changes.values)) else specs
+    """Return the processes' specs after a change."""
+    return render_changed(specs, old.apply(change), change.entries, await fetch_admin_only(context, specs))

@@ -46,9 +46,9 @@ from swarmbus.kit.model.workloads.driver_fields import find_unsupported_fields
 from swarmbus.kit.model.workloads.isolation import has_unset_isolation
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.operations.admin_only import describe_operator_access, fetch_exposed_volumes
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
-from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.networks import DEFAULT, attach_to_network, build_default_network
 
@@ -82,7 +82,7 @@ async def _confine_admins_app(context: Context, file: StackFile, current: Sequen
         return confined
     others = (each for each in await context.client.services.list() if get_stack_name(each) != file.name)
     published = {str(port.published_port) for each in others if each.endpoint for port in each.endpoint.ports}
-    stored = await fetch_variables(context.client, file.name)
+    stored = await fetch_app(context.client, file.name)
     variables = {name: value for name, value in stored.environment.items() if name not in stored.by_operators}
     known = {*_find_host_needs(each, {}, published) for each in current}
     reasons = [need for each in changed for need in _find_host_needs(each, variables, published) if need not in known]

@@ -616,9 +616,9 @@ PLANTED = (
     # -- application variables
     Planted(
         description="undoing an admin's failed `env set` approves an operator's earlier value",
-        file="services/operations/variables_record.py",
-        before="if name in old.unapproved or not is_admin)",
-        after="if not is_admin)",
+        file="services/kit/model/apps/app.py",
+        before="put=tuple(own[key] for key",
+        after="put=tuple(own[key].with_trust(Trust.APPROVED) for key",
         units=("tests/shell/applications/test_app_variables.py",),
     ),
     Planted(

@@ -45,9 +45,9 @@ from swarmbus.kit.model.retained_objects import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, find_local_volume_mounts, get_volume_key
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.app_variables import is_record_name
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, expiry_record_name
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import fetch_cluster_time
 from swarmbus.operations.stacks import (
     list_secrets_and_configs,
@@ -59,6 +59,7 @@ from swarmbus.operations.stacks import (
 from swarmbus.releases.workflows.deploying.retained_variables import (
     finish_removal,
     prepare_removal,
+    remove_app,
 )
 from swarmbus.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.releases.workflows.planning.retained import list_retained_objects
@@ -418,7 +419,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     others += [(NETWORK, name) for name in networks_of_stack(await fetch_networks_by_name(context), STACK_LABEL, stack)]
     others = [each for each in others if end is None or each != ("config", expiry_record_name(stack))]
     retained = [each for each in await list_retained_objects(context, stack) if end is None or outlives_stack(each[1])]
-    if not (services or others or retained or has_release) and end is None:
+    has_record = bool((await fetch_app(context.client, stack)).entries)
+    if not (services or others or retained or has_release or has_record) and end is None:
         raise NotFound(f"there is no stack {stack!r}")
     has_retained = any(noun == "service" for noun, _ in retained)
     keeps_variables = (end is None or has_retained) and await prepare_removal(
@@ -434,8 +436,6 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     keepers = await context.client.services.list(Filters(labels={STACK_LABEL: stack, RETAINED_LABEL: ""}))
     needed = await _list_needed_objects(context, keepers)
     unneeded = [each for each in others if each not in needed]
-    if keeps_variables or end is not None or outcome:  # The leader removes a preview's variables after its data.
-        unneeded = [each for each in unneeded if each[0] != "config" or not is_record_name(stack, each[1])]
     others_outcome = await context.run_for_each(unneeded, lambda each: remove_stack_resource(context, *each))
     if end is not None:
         lasting = [each for each in keepers if outlives_stack(each.spec.annotations)]
@@ -447,6 +447,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
         await _report_remaining_volumes(context, services, keepers)
     if keeps_variables and not outcome:
         await finish_removal(context, stack, services, has_retained=has_retained)
+    elif end is None and not outcome:  # The leader removes a preview's variables after its data.
+        await remove_app(context, stack)
     if retained:
         context.output.print_to_stderr(describe_retained_objects(stack, retained))
     return outcome or others_outcome

@@ -20,7 +20,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.extensions import LEADER_KINDS
+from swarmbus.kit.model.extensions import APPS_KIND, LEADER_KINDS
 from swarmbus.kit.model.objects import Config, Extension, LocalVolume, Resource, Secret, Service
 from swarmbus.kit.model.restored_services import restores_previous_spec
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -180,6 +180,7 @@ async def _objects_not_in_backup(context: Context, content: BackupContent) -> li
         *await client.configs.list(bare=True),
         *(each for each in await client.extensions.list() if each.name not in LEADER_KINDS),
         *(each for each in await client.resources.list(bare=True) if each.spec.kind not in LEADER_KINDS),
+        *await client.resources.list(Filters(kinds=(APPS_KIND,)), bare=True),
     ]
     saved = content.ids
     return [get_unique_name(item) or item.id for item in objects if item.id not in saved]

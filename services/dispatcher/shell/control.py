@@ -27,6 +27,7 @@ from swarmbus.dispatcher.core.control import (
     stack_images,
 )
 from swarmbus.dispatcher.core.control import volumes as volume_rules
+from swarmbus.dispatcher.core.control.apps import list_apps, update_app
 from swarmbus.dispatcher.core.control.rebalance import rebalance
 from swarmbus.dispatcher.core.control.task_list import count_tasks, list_tasks
 from swarmbus.dispatcher.core.health.listing import list_issues
@@ -52,6 +53,7 @@ from swarmbus.kit.messages import quotas as quota_messages
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages import registry_logins as login_messages
 from swarmbus.kit.messages import secrets_configs as payload_messages
+from swarmbus.kit.messages.apps import LIST_APPS, UPDATE_APP, AppList, ListAppsRequest, UpdateAppRequest
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
 from swarmbus.kit.messages.leases import GET_LEASE
@@ -70,6 +72,7 @@ from swarmbus.kit.model.objects import (
     Task,
     Volume,
 )
+from swarmbus.kit.model.previous_release.nodes import build_outdated_manager_error
 from swarmbus.kit.model.states import Availability, Role
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.state.redaction import redact_cluster, without_payload, without_secrets
@@ -106,6 +109,8 @@ class ControlApi:
         table = self._requests.table
         table.on_feed(control.WATCH, self._watch_objects)
         table.on_feed(backup.BACKUP, self._stream_backup)
+        table.on_call(LIST_APPS, self._list_apps)
+        table.on_call(UPDATE_APP, self._update_app)
         table.on_call(backup.RESTORE, self._restore_backup)
         table.on_call(moves.REBALANCE, self._handle_rebalance)
         table.on_call(idempotency.OUTCOME, self._requests.get_write_outcome)
@@ -113,6 +118,21 @@ class ControlApi:
         self._requests.list(diagnosis.WHY, self._diagnose_object)
         self._requests.list(issues.LIST_ISSUES, self._list_issues)
         self._requests.read(NODE_USAGE, lambda _: NodeUsageList(nodes=self._requests.leader.list_node_usage()))
+
+    async def _list_apps(self, context: Context, request: ListAppsRequest) -> AppList:
+        await self._requests.readable(stale=False, remaining_s=context.remaining_s)
+        return list_apps(self._state, request.name, find_user(self._state, context.caller.addr))
+
+    async def _update_app(self, context: Context, request: UpdateAppRequest) -> Empty:
+        fresh_id = self._requests.runtime.ids.new("app")
+
+        def evaluate() -> RequestResult:
+            if self._requests.has_outdated_manager:
+                raise build_outdated_manager_error(request.stack)
+            return update_app(self._state, request, find_user(self._state, context.caller.addr), fresh_id)
+
+        await self._requests.change(context, evaluate)
+        return Empty()
 
     def _register_cluster_methods(self) -> None:
         on, state, leader = self._requests, self._state, self._requests.leader

@@ -18,6 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
+from swarmbus.dispatcher.core.control.apps import plan_imports
 from swarmbus.dispatcher.shell.controller_part import Controller
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.kit.errors import SwarmError
@@ -40,25 +41,25 @@ class StoreMigration(Controller):
         self._log = Log("migration")
         self._is_converted = False
 
-    async def convert(self) -> None:
-        """Apply the pending steps to all objects."""
+    async def convert(self, *, is_final: bool = False) -> None:
+        """Apply the pending steps to all objects. ``is_final`` also removes what only 0.5.0 reads."""
         self._is_converted = False
         try:
             transactions = plan_migration(self._requests.state)
+            imports = plan_imports(self._requests.state, is_final=is_final)
         except Exception as error:  # noqa: BLE001 - a bug in a step would otherwise stop every leader in turn
             self._log.crash("a migration step crashed", error)
         else:
-            self._is_converted = await self._write(transactions)
+            self._is_converted = await self._write(transactions) & await self._write(imports)
 
     async def run_as_leader(self) -> None:
         state, checks = self._requests.state, 0
         while find_cluster(state, "").migrated < len(steps.STEPS):
             await asyncio.sleep(CHECK_S)
-            raft = self._requests.leader.raft
-            checks = 0 if raft is None or any(each.is_outdated for each in raft.members) else checks + 1
+            checks = 0 if self._requests.leader.raft is None or self._requests.has_outdated_manager else checks + 1
             is_due = checks >= CHECKS_BEFORE_RECORD
             if is_due or not self._is_converted:
-                await self.convert()
+                await self.convert(is_final=is_due)
             if is_due and self._is_converted:
                 await self._write([[build_update_op(replace(find_cluster(state, ""), migrated=len(steps.STEPS)))]])
 

@@ -33,6 +33,7 @@ from swarmbus.kit.messages.releases import ReleaseEvent
 from swarmbus.kit.messages.runner import JobRequest
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource, Service
+from swarmbus.kit.model.previous_release.nodes import build_outdated_manager_error
 from swarmbus.kit.model.releases.canary_results import CanaryCheck, CheckOutcome, CheckResult
 from swarmbus.kit.model.releases.records import (
     Release,
@@ -114,8 +115,9 @@ class ReleaseController(StoredWorkController[ReleaseEvent]):
         requests, state = self._requests, self._state
         await requests.readable(stale=False, remaining_s=context.remaining_s)
         self._check_can_run()
-        raft = requests.leader.raft
-        if request.plan.rotations and raft is not None and any(member.is_outdated for member in raft.members):
+        if request.plan.change and requests.has_outdated_manager:
+            raise build_outdated_manager_error(request.plan.stack)
+        if request.plan.rotations and requests.has_outdated_manager:
             raise InvalidArgument.at(messages.ROTATIONS_FIELD, UNKNOWN_FIELD)  # As the next leader, it would skip them.
         start = partial(rules.start_release, state, request, requests.runtime.ids.new("release"))
         by = describe_caller(context.caller)

@@ -23,6 +23,7 @@ from weakref import WeakValueDictionary
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.results import RequestResult, conflict_to_user_error
+from swarmbus.dispatcher.core.control.apps import check_not_app_config
 from swarmbus.dispatcher.core.control.certificate_orders import with_default_acme_server
 from swarmbus.dispatcher.core.control.filters import with_indexed_filters
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, is_subject_to_quota
@@ -44,6 +45,7 @@ from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, Unauthenticated
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages import (
+    apps,
     backup,
     control,
     diagnosis,
@@ -94,6 +96,7 @@ _SERIALIZED_METHODS = frozenset(
         control.UPDATE_NODE.name,
         control.REMOVE_NODE.name,
         control.LEAVE.name,
+        apps.UPDATE_APP.name,
         stored_operations.START_OPERATION.name,
         releases.START_RELEASE.name,  # Two releases that start concurrently would get the same number.
         releases.SAVE_BUILD.name,  # Concurrent records could exceed the stack's limit.
@@ -102,6 +105,7 @@ _SERIALIZED_METHODS = frozenset(
 )
 _SELF_AUTHORIZING_METHODS = frozenset(
     {
+        apps.UPDATE_APP.name,
         images.OPEN_STACK_STORE.name,
         *_LOGIN_METHODS,
         *(each.name for each in sign_ins.USER_METHODS),
@@ -190,6 +194,10 @@ class RequestProcessor:
 
     def now(self) -> float:
         return self.runtime.clock.wall()
+
+    @property
+    def has_outdated_manager(self) -> bool:
+        return self.leader.raft is not None and any(member.is_outdated for member in self.leader.raft.members)
 
     # -- handler registration
 
@@ -376,6 +384,7 @@ class RequestProcessor:
                 if too_large := why_too_large(outcome.ops):
                     raise InvalidArgument(too_large)
                 check_stack_label(self.state, outcome.obj)
+                check_not_app_config(outcome.obj)
                 identity = None if context.order_id is None else context.order_id.identity(attempt)
                 if user is not None or is_subject_to_quota(self.state, outcome) or may_add_writer(outcome.obj):
                     if user is None:

@@ -20,6 +20,7 @@ import msgspec
 
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import Filters, ObjectEvent, ObjectEvents
+from swarmbus.kit.model.apps.app import AttachmentRequest, Variable
 from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.networking.ingress import HEADER_OPTIONS, LABELS
 from swarmbus.kit.model.objects import JoinTokens
@@ -114,6 +115,11 @@ _VALUES: Mapping[str, Callable[[Any], object]] = {
     "url": redact_credentials,
 }
 _LOGINS: Mapping[str, Callable[[Any], object]] = {"registry_auth": _VALUES["registry_auth"]}
+_APP_VALUES: Mapping[str, Callable[[Any], object]] = {
+    "value": partial(redact_field, "value"),
+    "templates": partial(redact_field, "templates"),
+    "derivation": lambda _: None,
+}
 _ALWAYS_INSPECTED = frozenset({JoinTokens, ObjectEvent})
 """The record types that are inspected for every non-admin user."""
 
@@ -210,6 +216,8 @@ def _field_redactors(
 def _get_sensitive_field_redactors(
     kind: type[msgspec.Struct], without_values: bool
 ) -> Mapping[str, Callable[[Any], object]]:
+    if kind in {Variable, AttachmentRequest}:
+        return _APP_VALUES if without_values else {}
     if _RECORD_MODULE.match(kind.__module__):
         return _VALUES if without_values else _LOGINS
     return _CAUSE if without_values and kind is ObjectEvents else {}

@@ -6,6 +6,7 @@ from types import ModuleType
 from typing import Any
 
 from swarmbus.kit.messages import (
+    apps,
     backup,
     consensus,
     control,
@@ -68,6 +69,7 @@ PROTOCOL_MODULES = (
     sign_ins,
     quotas,
     deployments,
+    apps,
     releases,
     stored_operations,
     runner,

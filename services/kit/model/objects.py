@@ -569,7 +569,7 @@ class ManagerPeer(Value, frozen=True, kw_only=True):
     """The manager's certificate chain in PEM format, with the leaf followed by any intermediates."""
 
 
-def get_stack_name(item: Service | Secret | Config | Network | Volume) -> str:
+def get_stack_name(item: Service | Secret | Config | Network | Volume | Resource) -> str:
     """Return the name of the stack that owns an object, or an empty string."""
     return item.spec.annotations.labels.get(STACK_LABEL, "")
 

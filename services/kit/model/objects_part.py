@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.extensions import (
+    APPS_KIND,
     BUILD_KIND,
     LEADER_KINDS,
     LEASES_KIND,
@@ -142,7 +143,7 @@ def _list_temporary_labels() -> frozenset[str]:
 @cache
 def list_private_resource_kinds() -> frozenset[str]:
     of_features = (*part.private_resource_kinds for part in load_parts(ObjectsPart))
-    return frozenset((LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND, RELEASE_KIND, BUILD_KIND, *of_features))
+    return frozenset((APPS_KIND, LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND, RELEASE_KIND, BUILD_KIND, *of_features))
 
 
 @cache

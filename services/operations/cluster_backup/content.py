@@ -11,9 +11,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.messages.backup import BackupItem
+from swarmbus.kit.messages.backup import BackupItem, StoredObject
+from swarmbus.kit.model.extensions import APPS_KIND
 from swarmbus.kit.model.objects import Extension, Object, Resource, Service
-from swarmbus.kit.state.tables import Table, decode_object, encode_object, get_unique_name
+from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, get_unique_name
 from swarmbus.migrations.backup_parts import upgrade_backup
 
 
@@ -47,8 +48,10 @@ def assemble_backup_content(parts: Sequence[BackupItem]) -> BackupContent:
         raise FailedPrecondition(f"the backup contains an invalid cluster object: {error}") from None
     objects = tuple(upgrade_backup(decoded, has_local_volumes=first.has_local_volumes))
     # The leader gets one part at a time, so its own conversion can't read the objects in the other parts.
-    versions = zip(stored, decoded, objects, strict=True)
-    converted = (each if new is old else replace(each, object=encode_object(new)) for each, old, new in versions)
+    converted = (
+        each if new is old else StoredObject(table=TABLE_OF[type(new)], object=encode_object(new))
+        for each, old, new in zip(stored, decoded, objects, strict=True)
+    )
     parts = [replace(part, objects=tuple(islice(converted, len(part.objects)))) for part in parts]
     content = BackupContent(
         version=first.version, cluster_id=first.cluster_id, at=first.at, parts=tuple(parts), objects=objects
@@ -61,7 +64,7 @@ def assemble_backup_content(parts: Sequence[BackupItem]) -> BackupContent:
 
 def _find_missing_references(content: BackupContent) -> Iterator[str]:
     ids = content.ids
-    kinds = {get_unique_name(item) for item in content.objects if isinstance(item, Extension)}
+    kinds = {get_unique_name(item) for item in content.objects if isinstance(item, Extension)} | {APPS_KIND}
     for item in content.objects:
         if isinstance(item, Resource) and item.spec.kind.lower() not in kinds:
             yield f"extension {item.spec.kind} of resource {get_unique_name(item)}"

@@ -23,7 +23,6 @@ from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, WA
 from swarmbus.kit.model.status.issues import Issue, summarize_issues
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, is_background_copy
 from swarmbus.kit.model.task_declarations import VolumeTask
-from swarmbus.kit.model.workloads.app_variables import parse_record_revision
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task, find_system_volume, is_system_volume
 from swarmbus.spec.json import Json
 from swarmbus.web.core.times import sanitize_timestamp
@@ -82,9 +81,7 @@ def build_storage_view(
                 used[noun, name.lower()].append(service.name)
     secrets_of_users = (each for each in storage.secrets if not has_system_label(each.spec.annotations.labels))
     present = (each for each in secrets_of_users if not each.superseded_by)
-    configs = (
-        each for each in storage.configs if not (each.superseded_by or parse_record_revision(each.spec.annotations))
-    )
+    configs = (each for each in storage.configs if not each.superseded_by)
     system_volumes = {find_system_volume(service.spec) for service in services}
     return {
         "volumes": [

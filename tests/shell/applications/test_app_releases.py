@@ -13,14 +13,13 @@ from swarmbus.features.applications.workflows.environment import change_variable
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import change_settings, restart_app, scale_app
 from swarmbus.kit.errors import NotFound
-from swarmbus.kit.model.attachments import AttachmentRequest
+from swarmbus.kit.model.apps.app import App, AppChange, AttachmentRequest, Maintenance, Variable
 from swarmbus.kit.model.releases.partial_releases import list_setting_targets
 from swarmbus.kit.model.releases.records import RELEASES_MAX, ReleasePlan, ReleaseState
 from swarmbus.kit.model.workloads.app_domains import is_in_maintenance
-from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges, get_app_variables
-from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes, format_derived_key
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, get_app_variables
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.context import CallbackReporter, Context
-from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
@@ -52,22 +51,12 @@ async def set_mode(blog: Blog, value: str, app: str = "blog") -> None:
 async def read_web(blog: Blog) -> tuple[str, str | None, int]:
     """Return the image, the variable, and the replicas, and check that the record agrees with the service."""
     spec = blog.spec("web")
-    assert (await fetch_variables(blog.client, "blog")).environment == get_app_variables(spec)
+    assert (await fetch_app(blog.client, "blog")).environment == get_app_variables(spec)
     return spec.task.container.image, get_app_variables(spec).get("MODE"), spec.mode.replicas
 
 
 def get_ports(blog: Blog) -> list[int]:
     return [each.published_port for each in blog.state.find_service_by_name("blog_web").endpoint.ports]
-
-
-def test_settings_are_neither_variables_nor_requests() -> None:
-    keys = [
-        *build_domain_changes({}, add=["b.example", "a.example"], remove=()),
-        MAINTENANCE_KEY,
-        format_derived_key("HOSTS"),
-    ]
-    assert all(key.startswith("@") and "/" not in key for key in keys)
-    assert AppVariables(values=dict.fromkeys(sorted(keys), "")).settings.domains == ("b.example", "a.example")
 
 
 def test_repeated_rollbacks_undo_each_change_in_reverse_order(run: Any) -> None:
@@ -150,12 +139,12 @@ def test_maintenance_applies_to_broken_site_and_survives_changes_of_code(run: An
     async def test(blog: Blog) -> None:
         await deploy(blog, process("v1", ports=["80"]))
         await blog.crash("web")
-        await change_settings(started := command(blog), "blog", "maintenance on", {MAINTENANCE_KEY: ""})
+        await change_settings(started := command(blog), "blog", "maintenance on", AppChange(put=(Maintenance(),)))
         assert started.is_complete
         await deploy(blog, process("v2", ports=["80"]))
         await blog.roll_back()
         assert (blog.images(), is_in_maintenance(blog.spec("web"))) == ({"web": "v1"}, True)
-        assert (await fetch_variables(blog.client, "blog")).settings.maintenance
+        assert (await fetch_app(blog.client, "blog")).maintenance
 
     run(test)
 
@@ -181,15 +170,16 @@ def test_rollback_never_approves_values_from_operator_plan(run: Any, is_protecte
     async def test(blog: Blog) -> None:
         for image in "v1", "v2":
             await deploy(blog, process(image, 0, **(HOST_ACCESS if is_protected else {})))
+        forged = App(variables=(Variable(name="MODE", value="x"),))
         with acting_as("ana"):
+            change = None if is_protected else AppChange(remove=forged.variables)
             await blog.client.releases.start(
-                ReleasePlan(stack="blog", previous_variables=VariableChanges(values={"MODE": "x"}))
+                ReleasePlan(stack="blog", is_partial=True, change=change, previous_app=forged)
             )
         await blog.wait_for_outcome()
         await blog.roll_back()
-        assert await read_web(blog) == (("v1", None, 0) if is_protected else ("v2", "x", 0))
-        stored = await fetch_variables(blog.client, "blog")
-        assert stored.unapproved == stored.values.keys()
+        assert await read_web(blog) == ("v1", None, 0)
+        assert not (await fetch_app(blog.client, "blog")).entries
 
     run(test)
 
@@ -208,10 +198,11 @@ def test_rollback_keeps_detachment(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await deploy(blog, process("v1"))
         await set_mode(blog, "a")
-        entries = AttachmentRequest(noun="database", name="db", prefix="DATABASE").entries
-        await command(blog).release(ReleasePlan(stack="blog", previous_variables=VariableChanges(values=entries)))
+        requests = (AttachmentRequest(noun="database", name="db", prefix="DATABASE"),)
+        await store_app_change(blog.client, "blog", AppChange(put=requests))
+        await command(blog).release(ReleasePlan(stack="blog", is_partial=True, change=AppChange(remove=requests)))
         await blog.roll_back("1")
-        assert (await fetch_variables(blog.client, "blog")).values == {}
+        assert not (await fetch_app(blog.client, "blog")).entries
 
     run(test)
 

@@ -15,15 +15,15 @@ from swarmbus.features.applications.workflows.environment import change_variable
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import change_settings, scale_app
 from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.model.apps.app import AppChange, Domain, Maintenance
 from swarmbus.kit.model.releases.records import ReleaseState
 from swarmbus.kit.model.releases.remedies import suggest_rollback
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.storage.app_directories import PERSISTENT_PATHS
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, is_in_maintenance
 from swarmbus.kit.model.workloads.persistent_paths import build_mount, list_volume_paths
-from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.scaling import parse_service_size
-from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.spec.stack.file import parse_stack_files
 from tests.shell.applications.test_app_releases import command, deploy, get_ports, process, read_web, set_mode
@@ -37,9 +37,7 @@ async def add_domain(blog: Blog, app: str = "blog") -> None:
     cluster = await blog.client.clusters.get()
     acme = replace(cluster.spec.acme, directory="https://127.0.0.1:1/directory")
     await blog.client.clusters.update(cluster.id, lambda each: replace(each, acme=acme))
-    await change_settings(
-        command(blog), app, "app domain add", build_domain_changes({}, add=[f"{app}.example.org"], remove=())
-    )
+    await change_settings(command(blog), app, "app domain add", AppChange(put=(Domain(host=f"{app}.example.org"),)))
 
 
 def mount(app: str, *paths: str) -> list[dict[str, str]]:
@@ -77,7 +75,7 @@ def test_rollback_undoes_domain_and_keeps_port(run: Any) -> None:
         assert (blog.images(), get_ports(blog)) == ({"web": "v1"}, [*ports, 443])
         await blog.roll_back()
         assert (blog.spec("web").task, get_ports(blog)) == (spec.task, ports)
-        assert (await fetch_variables(blog.client, "blog")).values == {}
+        assert (await fetch_app(blog.client, "blog")).entries == {}
 
     run(test)
 
@@ -87,7 +85,9 @@ def test_rollback_restores_code_and_keeps_maintenance_mode(run: Any, is_on: bool
     async def test(blog: Blog) -> None:
         for image, mode in ("v1", not is_on), ("v2", is_on):
             await deploy(blog, process(image, ports=["80"]))
-            await change_settings(command(blog), "blog", "app maintenance", {MAINTENANCE_KEY: "" if mode else None})
+            await change_settings(
+                command(blog), "blog", "app maintenance", AppChange(**{"put" if mode else "remove": (Maintenance(),)})
+            )
         await roll_back_stack(command(blog, output := []), "blog", to="")
         assert (blog.images(), is_in_maintenance(blog.spec("web"))) == ({"web": "v1"}, is_on)
         assert "(app maintenance)" in str(output)
@@ -136,7 +136,7 @@ def test_rollback_undoes_setting_that_changed_no_process(run: Any) -> None:
             await deploy(blog, process(image))
         await add_domain(blog)
         await blog.roll_back()
-        assert (blog.images(), (await fetch_variables(blog.client, "blog")).values) == ({"web": "v2"}, {})
+        assert (blog.images(), (await fetch_app(blog.client, "blog")).entries) == ({"web": "v2"}, {})
 
     run(test)
 
@@ -179,7 +179,7 @@ def test_rollback_keeps_persistent_paths_that_are_in_use(run: Any) -> None:
         await deploy(blog, process("v1", volumes=mount("blog", "/media")))
         await change_variables(command(blog), "blog", {PERSISTENT_PATHS: "/media", "MODE": "a"})
         await blog.roll_back()
-        assert (await fetch_variables(blog.client, "blog")).values == {PERSISTENT_PATHS: "/media"}
+        assert (await fetch_app(blog.client, "blog")).environment == {PERSISTENT_PATHS: "/media"}
 
     run(test)
 

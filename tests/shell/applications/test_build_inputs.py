@@ -32,12 +32,13 @@ from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, get_hints
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.apps.app import AppChange, Variable
+from swarmbus.kit.model.apps.derivations import Derivation
 from swarmbus.kit.model.releases.build_records import BuildRecord, BuildVariables
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
-from swarmbus.kit.model.workloads.derivations import Derivation
+from swarmbus.kit.model.workloads.app_variables import get_app_variables
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.stacks import list_stack_expiries
-from swarmbus.operations.variables_record import fetch_variables, store_changes
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.planning import build as planning
 from swarmbus.releases.workflows.rollout import rollout
@@ -94,7 +95,7 @@ class Site:
 
     async def snapshot(self) -> object:
         client = self.blog.client
-        return (await fetch_variables(client, "blog")).values, len(await client.releases.list("blog")), self.read()
+        return (await fetch_app(client, "blog")).entries, len(await client.releases.list("blog")), self.read()
 
 
 Test = Callable[[Callable[[Site], Awaitable[None]]], None]
@@ -156,6 +157,20 @@ def test_changed_input_rebuilds_deployed_commit(with_site: Test, line: str, expe
     with_site(test)
 
 
+def test_rollback_restores_variables_that_its_build_contains(with_site: Test) -> None:
+    async def test(site: Site) -> None:
+        await site.deploy(variables=f"SITE={OLD}")
+        await swarmctl(site.blog, f"set blog SITE={NEW}")
+        await swarmctl(site.blog, "set --stage blog OTHER=1")
+        for number, value in ("1", OLD), ("2", NEW):
+            await site.blog.roll_back(number)
+            stored = (await fetch_app(site.blog.client, "blog")).environment
+            assert (site.read(), stored) == (f"v1 {value}", {"SITE": value, "OTHER": "1"})
+            assert get_app_variables(site.blog.spec("web")) == stored
+
+    with_site(test)
+
+
 def test_uncommitted_code_is_rebuilt_only_while_directory_is_unchanged(with_site: Test) -> None:
     async def test(site: Site) -> None:
         site.git.run("echo dirty > version")
@@ -190,7 +205,7 @@ def test_change_without_source_stores_nothing_and_its_remedy_works(
         monkeypatch.chdir("..")
         with pytest.raises(NeedsRebuild, match="new build for VITE_API") as caught:
             await swarmctl(site.blog, f"set blog A=1 VITE_API={NEW}")
-        version = variable_edits.compute_version(await fetch_variables(site.blog.client, "blog"))
+        version = variable_edits.compute_version(await fetch_app(site.blog.client, "blog"))
         with pytest.raises(NeedsRebuild):
             await variable_edits.preview_edits(site.blog.client, "blog", version, {"VITE_API": NEW})
         assert await site.snapshot() == before
@@ -270,7 +285,7 @@ def test_rebuild_that_fails_before_it_changes_process_stores_nothing(
         monkeypatch.setattr(rollout, "apply_service_step", AsyncMock(side_effect=FailedPrecondition("rejected")))
         with pytest.raises(FailedPrecondition, match="rejected"):
             await swarmctl(site.blog, "set blog VITE_API=1")
-        assert not (await fetch_variables(site.blog.client, "blog")).values
+        assert not (await fetch_app(site.blog.client, "blog")).environment
 
     with_site(test)
 
@@ -433,7 +448,7 @@ def test_listed_variables_can_be_copied(run: Any, tmp_path: Path, monkeypatch: p
         for app, flag in ("copy", ""), ("second", "--json"):
             (tmp_path / "file").write_text(await swarmctl(blog, f"ls blog {flag}"))
             await swarmctl(blog, f"set {app} --env-file file")
-            assert (await fetch_variables(blog.client, app)).values == values
+            assert (await fetch_app(blog.client, app)).environment == values
 
     run(test)
 
@@ -443,13 +458,13 @@ def test_domain_that_changes_input_rebuilds_or_changes_nothing(
     with_site: Test, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, has_git: bool
 ) -> None:
     monkeypatch.setattr(domain, "list_domains", AsyncMock(return_value=[]))
-    entries = {"SITE": OLD, **Derivation(template="{url}", url=OLD).to_entry("SITE")}
+    variable = Variable(name="SITE", value=OLD, derivation=Derivation(template="{url}", url=OLD))
 
     async def test(site: Site) -> None:
         site.commit("v2", ports=["80"])
         if not has_git:
             site.git.run("rm -r .git")
-        await store_changes(site.blog.client, "blog", VariableChanges(values=entries))
+        await store_app_change(site.blog.client, "blog", AppChange(put=(variable,)))
         await site.deploy()
         before = await site.snapshot()
         with chdir(tmp_path), pytest.raises(NeedsRebuild, match="nothing was changed"):

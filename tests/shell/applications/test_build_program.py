@@ -34,10 +34,10 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.messages.exec import OutputChunk
 from swarmbus.kit.model.releases.build_log import BuildLog
 from swarmbus.kit.model.states import LogStream
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
 from swarmbus.operations.task_calls import OpenCall
-from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.releases.workflows.planning.build import package_apps
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import parse_stack_files
@@ -110,7 +110,7 @@ class LocalNode:
 
         async def run(admin: Client) -> list[str]:
             await store(admin, is_admin=False, THEME="dark")
-            variables = await fetch_variables(admin, "shop")
+            variables = await fetch_app(admin, "shop")
             context = Context(admin, CallbackReporter(lambda event: self.lines.append(event.message)))
             async with package_apps(
                 context, file, (), variables, DeployOptions(**options), logs=defaultdict(BuildLog), scope=None

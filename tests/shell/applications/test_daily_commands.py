@@ -18,7 +18,7 @@ from swarmbus.features.applications.cli import run as run_command
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.operations.apps import fetch_app
 from tests.shell.applications.test_app_variables import server as server
 from tests.shell.applications.test_app_variables import with_client
 from tests.support.fakes.control_server import ControlServer
@@ -45,7 +45,7 @@ def clone(directory: Path, repository: str) -> Path:
 
 
 def read_variables(app: str) -> Any:
-    return with_client(lambda client: fetch_variables(client, app)).values
+    return with_client(lambda client: fetch_app(client, app)).environment
 
 
 @pytest.fixture

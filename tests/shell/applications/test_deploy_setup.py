@@ -18,7 +18,7 @@ from swarmbus.features.applications.workflows.source import app_setup
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.operations.apps import fetch_app
 from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from tests.shell.applications.test_app_variables import effective_env, store, with_client
@@ -50,7 +50,7 @@ def deploy(*flags: str) -> int:
 
 
 def read_stored() -> dict[str, str]:
-    return dict(with_client(lambda client: fetch_variables(client, "shop")).values)
+    return dict(with_client(lambda client: fetch_app(client, "shop")).environment)
 
 
 def test_deploy_lists_missing_items_and_ends_with_setup_command(server: ControlServer, capsys: Capture) -> None:
@@ -150,14 +150,14 @@ def test_setup_never_approves_value_of_operator(
     plan = SetupPlan((SetupItem("a volume", "", "", {"PERSISTENT_PATHS": "/planted,/data"}),))
     monkeypatch.setattr(app_setup, "plan_setup", lambda *_: plan)
     assert (deploy("--setup") == 0) is is_deployed
-    assert with_client(lambda client: fetch_variables(client, "shop")).unapproved == {"PERSISTENT_PATHS"}
+    assert with_client(lambda client: fetch_app(client, "shop")).unapproved == {"PERSISTENT_PATHS"}
 
 
 def test_address_with_port_of_operator_is_unapproved(server: ControlServer) -> None:
     with_client(lambda client: store(client, is_admin=False, SWARMBUS_PUBLISHED_PORT="30123"))
     assert deploy("--setup") == 0
-    unapproved = with_client(lambda client: fetch_variables(client, "shop")).unapproved
-    assert unapproved == {"SWARMBUS_PUBLISHED_PORT", "SITE_URL", "@app:derived:SITE_URL"}
+    unapproved = with_client(lambda client: fetch_app(client, "shop")).unapproved
+    assert unapproved == {"SWARMBUS_PUBLISHED_PORT", "SITE_URL"}
 
 
 def test_bug_in_detection_is_only_warning(

@@ -17,12 +17,11 @@ from swarmbus.features.applications.workflows import domains
 from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.kit.messages.control import CREATE_SERVICE, CreateServiceRequest
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
+from swarmbus.kit.model.apps.app import App, AppChange, Domain
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT, AcmeConfig
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.workloads.app_domains import with_domains
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
-from swarmbus.kit.model.workloads.setting_entries import build_domain_changes
-from swarmbus.operations.variables_record import fetch_variables, store_changes
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.releases.workflows.previews.hostnames import check_hostnames
 from swarmbus.spec.stack.file import StackFile
 from tests.shell.applications.test_app_variables import with_client
@@ -61,7 +60,7 @@ def test_first_domain_states_terms_of_default_acme_server(
     monkeypatch.setattr("swarmbus.client.client.Client.whoami", AsyncMock(return_value=caller))
     assert main(ADD) == 0
     assert "terms of service" in capsys.readouterr().err
-    assert release.call_args.args[3]["SITE_URL"] == "https://a.test"
+    assert App().apply(release.call_args.args[3]).environment["SITE_URL"] == "https://a.test"
 
 
 @pytest.mark.parametrize("cause", ["disabled", "taken", "rejected"])
@@ -98,11 +97,11 @@ def test_setup_updates_derived_address_unless_user_set_it(server: ControlServer)
 
 
 def test_domain_rm_removes_stored_domain_when_not_deployed(server: ControlServer) -> None:
-    changes = VariableChanges(values=build_domain_changes({}, add=["a.test"], remove=()))
-    with_client(lambda client: store_changes(client, "shop", changes))
+    changes = AppChange(put=(Domain(host="a.test"),))
+    with_client(lambda client: store_app_change(client, "shop", changes))
     assert main(["app", "domain", "rm", "b.test", "-a", "shop"]) != 0
     assert main(["app", "domain", "rm", "a.test", "-a", "shop"]) == 0
-    assert with_client(lambda client: fetch_variables(client, "shop")).values == {}
+    assert with_client(lambda client: fetch_app(client, "shop")).entries == {}
 
 
 def test_operator_gets_only_hosts_that_no_hidden_stack_serves() -> None:

@@ -13,10 +13,10 @@ from swarmbus.features.databases.workflows import attachments
 from swarmbus.features.databases.workflows.lifecycle import new_database
 from swarmbus.features.databases.workflows.stack_plan import plan_deployment, plan_rollback
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.model.apps.app import App, AttachmentRequest, Trust
 from swarmbus.kit.model.releases.records import ReleaseStatus, SettingsReport
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkAttachmentConfig, ServiceSpec
-from swarmbus.operations.variables_record import AppVariables
 from swarmbus.releases.workflows.planning.providers import StackState
 from tests.shell.databases.test_database_guards import (
     ADMIN,
@@ -37,9 +37,10 @@ from tests.unit.databases.test_database_stack_keys import parse
 NATIVE = "x-driver: process, command: a"
 WEB = f"web: {{{NATIVE}}}"
 FILE = f"web: {{{NATIVE}, depends_on: [db]}}, db: {{x-database: {{engine: postgres, public: true}}}}"
-STACK = StackState("shop", {}, AppVariables())
-APPROVED = AppVariables(values={"@database/prod/MAIN/": ""})
-UNAPPROVED = replace(APPROVED, unapproved=frozenset(APPROVED.values))
+STACK = StackState("shop", {}, App())
+REQUEST = AttachmentRequest(noun="database", name="prod", prefix="MAIN")
+APPROVED = App(attachments=(REQUEST,))
+UNAPPROVED = App(attachments=(REQUEST.with_trust(Trust.OPERATOR),))
 
 
 def plan(text: str = FILE, **state: Any) -> Step:

@@ -7,17 +7,17 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.workflows import app_setup
+from swarmbus.kit.model.apps.app import App, AttachmentRequest
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.operations.variables_record import AppVariables
 from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed, DatabaseSetup
 from swarmbus.releases.workflows.planning.providers import StackState
 from swarmbus.spec.stack.file import StackFile
 from tests.shell.databases.test_database_permissions import CONFINED, Cluster
 
 FILE = StackFile(name="shop", services=())
-STACK = StackState("shop", {}, AppVariables())
+STACK = StackState("shop", {}, App())
 NEED = DatabaseNeed(DatabaseKind.POSTGRES, "app.json", {"DB_HOST": "{host}"})
 
 
@@ -30,7 +30,9 @@ def test_operators_preview_gets_confined_database_that_expires() -> None:
     database = definitions.parse_database(server)
     assert (database.stack, database.is_preview, database.is_confined) == ("shop", True, True)
     assert [each.rpartition("/")[2] for each in plan.volumes] == [database.instance.data_volume]
-    assert plan.entries == {"@database/shop_db/DATABASE/": "", "@database/shop_db/DATABASE//DB_HOST": "{host}"}
+    assert [(each.name, each.prefix, each.templates) for each in plan.requests] == [
+        ("shop_db", "DATABASE", {"DB_HOST": "{host}"})
+    ]
 
 
 @pytest.mark.parametrize("by_admin", [False, True])
@@ -57,7 +59,10 @@ def test_setup_knows_which_database_preview_replaces(field: str, is_temporary: b
     secret_ids = {name: SecretId(name) for name in specs.list_secret_files(database)}
     references = specs.References(image="", secret_ids=secret_ids, network_id=NetworkId("blog_db-network"))
     cluster.add_service(specs.build_server_spec(database, references, None))
-    requests, preview = AppVariables(values={"@database/blog_db/DATABASE/": ""}), STACK._replace(is_preview=True)
+    requests, preview = (
+        App(attachments=(AttachmentRequest(noun="database", name="blog_db", prefix="DATABASE"),)),
+        STACK._replace(is_preview=True),
+    )
     preview = preview._replace(inherited=requests) if field == "inherited" else preview._replace(variables=requests)
     (found,) = cluster.run(lambda context: app_setup.list_databases(context, FILE, preview))
     assert (found.prefix, found.is_own, found.is_for_preview) == ("DATABASE", False, is_replaced)

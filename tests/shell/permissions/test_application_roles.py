@@ -14,13 +14,12 @@ from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model.apps.app import AppChange, AppEntry, Domain, Maintenance, Variable
 from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep
 from swarmbus.kit.model.specs import Annotations, Replicated, SecretSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
-from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes, parse_settings
 from swarmbus.kit.state.transaction import create
-from swarmbus.operations.variables_record import fetch_variables, store_changes
+from swarmbus.operations.apps import fetch_app, store_app_change
 from tests.shell.applications.test_app_releases import command, deploy, process, read_web, set_mode
 from tests.shell.releases.test_releases import HOST_ACCESS, Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
@@ -43,8 +42,8 @@ async def deploy_neighbor(blog: Blog, host: str) -> None:
     await deploy(blog, process("v1", 0, ports=[{"target": 80, "published": 8443, "x-ingress": {"host": host}}]), "wiki")
 
 
-def build_addition(host: str) -> VariableChanges:
-    return VariableChanges(values=build_domain_changes({}, add=[host], remove=()))
+def build_addition(host: str) -> AppChange:
+    return AppChange(put=(Domain(host=host),))
 
 
 @pytest.mark.parametrize("is_undone_by_admin", [False, True])
@@ -71,7 +70,7 @@ def test_no_command_gives_unapproved_variable_to_process_with_system_secret(run:
     async def test(blog: Blog) -> None:
         await deploy_admin_only(blog, "v1", "v2")
         await deploy(blog, process("v3", secrets=["backup-key"]), "staging", file=SYSTEM_SECRET)
-        await store_changes(blog.client, "blog", VariableChanges(values={"HOOK": "1"}, unapproved=("HOOK",)))
+        await store_app_change(blog.client, "blog", AppChange.of_variables({"HOOK": "1"}).made_by(is_admin=False))
         for action in (
             blog.roll_back,
             lambda: set_mode(blog, "a"),
@@ -91,8 +90,8 @@ def test_admins_rollback_does_not_approve_restored_value_of_operator(run: Any) -
             await set_mode(blog, "a")
         await set_mode(blog, "b")
         await blog.roll_back()
-        stored = await fetch_variables(blog.client, "blog")
-        assert (stored.values, stored.unapproved) == ({"MODE": "a"}, {"MODE"})
+        stored = await fetch_app(blog.client, "blog")
+        assert (stored.environment, stored.unapproved) == ({"MODE": "a"}, {"MODE"})
 
     run(test)
 
@@ -116,18 +115,17 @@ def test_promotion_gives_admin_only_process_no_build_that_operator_influenced(ru
     run(test)
 
 
-@pytest.mark.parametrize("key", ["MODE", MAINTENANCE_KEY])
-def test_operators_plan_stores_no_entry_of_admin_only_application(run: Any, key: str) -> None:
+@pytest.mark.parametrize("entry", [Variable(name="MODE"), Maintenance()])
+def test_operators_plan_stores_no_entry_of_admin_only_application(run: Any, entry: AppEntry) -> None:
     async def test(blog: Blog) -> None:
         await deploy_admin_only(blog, "v1")
-        web, changes = blog.state.find_service_by_name("blog_web"), VariableChanges(values={key: "a"})
+        web, changes = blog.state.find_service_by_name("blog_web"), AppChange(put=(entry,))
         spec = replace(web.spec, mode=Replicated(replicas=2))
         step = ReleaseStep(verb=PlanAction.UPDATE, name=web.name, service_id=web.id, old=web.spec, spec=spec)
-        with acting_as("ana"):
-            plan = ReleasePlan(stack="blog", steps=(step,), variables=changes, previous_variables=changes)
+        plan = ReleasePlan(stack="blog", steps=(step,), is_partial=True, change=changes)
+        with acting_as("ana"), pytest.raises(PermissionDenied, match="cannot change the variables of blog"):
             await blog.client.releases.start(plan)
-        assert await blog.wait_for_outcome() is not ReleaseState.SUCCEEDED
-        assert (await fetch_variables(blog.client, "blog")).values == {}
+        assert not (await fetch_app(blog.client, "blog")).entries
 
     run(test)
 
@@ -143,7 +141,7 @@ def test_admins_deployment_rejects_operators_domain_when_taken(run: Any, owner: 
         if is_deployed:
             await deploy(blog, build_site("v1"))
         with acting_as("ana"):
-            await store_changes(blog.client, "blog", build_addition("wiki.example.org"))
+            await store_app_change(blog.client, "blog", build_addition("wiki.example.org"))
         with pytest.raises(PermissionDenied, match=r"wiki\.example\.org"):
             await deploy(blog, build_site("v2"))
         assert await remove_unserved_domains(command(blog).context, "blog", ["wiki.example.org"]) is not is_deployed
@@ -168,16 +166,12 @@ def test_admins_rollback_restores_operators_domain_only_when_free(run: Any) -> N
             await blog.roll_back()
         await add_domains(command(blog), "blog", ["a.example.org"])
         with acting_as("ana"):
-            entries = (await fetch_variables(blog.client, "blog")).values
-            await store_changes(blog.client, "blog", VariableChanges(values={**entries}, unapproved=tuple(entries)))
+            domains = (await fetch_app(blog.client, "blog")).domains
+            await store_app_change(blog.client, "blog", AppChange(put=domains))
         await deploy(blog, build_site("v2"))
         assert blog.spec("web").annotations.labels[DOMAINS_LABEL] == "b.example.net a.example.org"
 
     run(test)
-
-
-def test_domain_entry_has_only_one_host() -> None:
-    assert parse_settings({"@app:domain:1:a.example,b.example": "", "@app:domain:2:B.example": ""}).domains == ()
 
 
 def test_scoped_operator_cannot_read_or_promote_other_application(run: Any) -> None:

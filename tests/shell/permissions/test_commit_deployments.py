@@ -23,11 +23,12 @@ from swarmbus.features.applications.git.commit_deploy import CommitSource, check
 from swarmbus.features.applications.git.losses import list_lost_data
 from swarmbus.features.applications.workflows.source.app_source import read_commit
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.kit.model.apps.app import App, AppChange
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
-from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges
+from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.apps import store_app_change
 from swarmbus.operations.context import CallbackReporter, Context
-from swarmbus.operations.variables_record import AppVariables, store_changes
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.spec.stack.file import parse_stack_files
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render, run
@@ -164,7 +165,7 @@ def test_commit_keeps_uncommitted_inputs_of_directory(run: Any, repository: Repo
         assert all(each in str(caught.value) for each in ("variable KEY", "variable PASSWORD", "domain b.example.org"))
         assert SECRET not in str(caught.value)
         assert blog.spec("web") == before
-        await store_changes(blog.client, "blog", VariableChanges(values={"KEY": "1", "PASSWORD": SECRET}))
+        await store_app_change(blog.client, "blog", AppChange.of_variables({"KEY": "1", "PASSWORD": SECRET}))
         await deploy(blog, repository, {"stack.yaml": files["stack.yaml"].replace("a.example", "b.example")})
         assert {"KEY=1", f"PASSWORD={SECRET}"} <= set(blog.spec("web").task.container.env)
         await deploy(blog, repository, stack())
@@ -206,8 +207,8 @@ def test_commit_without_declared_database_loses_it() -> None:
     file = parse_stack_files(stack().items(), "blog", {})
     link = Attachment(noun="database", name="blog_db", prefix="DATABASE", is_declared=True)
     current = {"blog_web": ATTACHMENTS.write(file.services[0], (link,))}
-    assert list(list_lost_data(file, current, AppVariables())) == ["database blog_db of blog_web"]
-    assert not list(list_lost_data(replace(file, provided_needs={"blog_web": ("db",)}), current, AppVariables()))
+    assert list(list_lost_data(file, current, App())) == ["database blog_db of blog_web"]
+    assert not list(list_lost_data(replace(file, provided_needs={"blog_web": ("db",)}), current, App()))
 
 
 def test_commit_keeps_uncommitted_edit_of_stack_file(run: Any, repository: Repository) -> None:

@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.apps.app import AppChange
 from swarmbus.kit.model.objects import HeldVolume, LocalVolume
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges, get_app_variables
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, get_app_variables
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.state.transaction import create
+from swarmbus.operations.apps import store_app_change
 from swarmbus.operations.confinement import confine_native_processes
-from swarmbus.operations.variables_record import store_changes
 from swarmbus.releases.workflows.stack.options import DeployOptions, load_stack
 from swarmbus.spec.stack.file import StackFile
 from tests.shell.permissions.test_shared_applications import (
@@ -119,10 +119,10 @@ def test_confined_application_keeps_isolation_with_operators_or_without_new_need
 @pytest.mark.usefixtures("capable_nodes")
 def test_only_admins_variable_keeps_application_on_host_network(run: Any) -> None:
     async def test(blog: Blog) -> None:
-        changes = VariableChanges(values={"DATABASE_URL": LOOPBACK_URL})
-        await store_changes(blog.client, "blog", replace(changes, unapproved=("DATABASE_URL",)))
+        changes = AppChange.of_variables({"DATABASE_URL": LOOPBACK_URL})
+        await store_app_change(blog.client, "blog", changes.made_by(is_admin=False))
         assert count_confined(await choose(blog, "blog")) == 2
-        await store_changes(blog.client, "blog", changes)
+        await store_app_change(blog.client, "blog", changes)
         assert count_confined(await choose(blog, "blog")) == 0
 
     run(test)

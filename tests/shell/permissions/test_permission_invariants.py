@@ -27,6 +27,9 @@ from swarmbus.kit.messages.exec import OPEN, ReadFiles, RunCommand
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.messages.releases import REPORT_REJECTION, SAVE_BUILD, START_RELEASE
 from swarmbus.kit.messages.stored_operations import CANCEL_OPERATION, START_OPERATION
+from swarmbus.kit.model.apps.app import AppChange
+from swarmbus.kit.model.apps.stored import decode_app, get_app_name
+from swarmbus.kit.model.extensions import APPS_KIND
 from swarmbus.kit.model.objects import (
     Config,
     Extension,
@@ -168,6 +171,8 @@ def generate_requests(method: Any, name: str, objects: Sequence[Object]) -> Iter
         "registry_auth": [credentials()],
         "version": [0 if stored is None else stored.meta.version],
         "spec": specs.get(noun, []),
+        "change": [AppChange.of_variables({"A": "1"})],
+        "revision": [None],
         "data": [PASSWORDS + b"\n"],
         "act": [RunCommand(argv=("sh",)), ReadFiles(path="/")],
     }
@@ -205,7 +210,19 @@ def assert_only_permitted_changes(user: User, before: Sequence[Object], after: S
             assert scope[1] == "site" or (scope[1] and not user.stacks), key
             assert scope != ("docker.io", "site"), "a protected service pulls with this login"
             continue
-        if key in {(Extension, "swarmbus-operator-volumes"), (Extension, "swarmbus-dropped-grants")} and key not in old:
+        if app := get_app_name(obj):
+            assert app == "site" or not user.stacks, key
+            assert not any(entry.is_approved for entry in decode_app(obj).entries.values()), key
+            continue
+        if (
+            key
+            in {
+                (Extension, APPS_KIND),
+                (Extension, "swarmbus-operator-volumes"),
+                (Extension, "swarmbus-dropped-grants"),
+            }
+            and key not in old
+        ):
             continue
         assert isinstance(obj, Service | Task | SpecVersion | Secret | Config | Network | LocalVolume), key
         name = names[obj.service_id] if isinstance(obj, Task | SpecVersion) else obj.name

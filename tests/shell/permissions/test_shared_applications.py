@@ -14,6 +14,7 @@ from swarmbus.features.applications.core.sharing import select_database_objects
 from swarmbus.features.applications.workflows import sharing
 from swarmbus.features.applications.workflows.promotion import promote_app
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.model.apps.app import AppChange
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment
 from swarmbus.kit.model.objects import HeldVolume, LocalVolume, Network, Secret, Service
 from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseState, ReleaseStep, Sharing
@@ -28,12 +29,12 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.stacks import SHARED_LABEL, STACK_LABEL
-from swarmbus.kit.model.workloads.app_variables import PROGRAM, VariableChanges
+from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.state.transaction import create
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.images.push import build_image_store_spec
-from swarmbus.operations.variables_record import fetch_variables, store_changes
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.releases.workflows.stack.options import DeployOptions, load_stack
@@ -89,14 +90,14 @@ async def change_as_operator(blog: Blog) -> None:
 @pytest.mark.usefixtures("capable_nodes")
 def test_operator_change_keeps_admin_variables_in_builds(run: Any) -> None:
     async def test(blog: Blog) -> None:
-        await store_changes(blog.client, "blog", VariableChanges(values={"VITE_API": "1"}))
+        await store_app_change(blog.client, "blog", AppChange.of_variables({"VITE_API": "1"}))
         await deploy_app(blog)
         await share(blog)
         with acting_as("ana"):
-            await store_changes(blog.client, "blog", VariableChanges(values={"A": "1"}, unapproved=("A",)))
-            await store_changes(blog.client, "blog", VariableChanges(values={"BASH_ENV": "1"}))
-        await store_changes(blog.client, "blog", VariableChanges(values={"B": "1"}))
-        stored = await fetch_variables(blog.client, "blog")
+            await store_app_change(blog.client, "blog", AppChange.of_variables({"A": "1"}).made_by(is_admin=False))
+            await store_app_change(blog.client, "blog", AppChange.of_variables({"BASH_ENV": "1"}))
+        await store_app_change(blog.client, "blog", AppChange.of_variables({"B": "1"}))
+        stored = await fetch_app(blog.client, "blog")
         assert (stored.by_operators, stored.unapproved) == ({"A", "BASH_ENV"}, {"A", "BASH_ENV", "VITE_API"})
 
     run(test)

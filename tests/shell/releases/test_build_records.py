@@ -28,11 +28,11 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.extensions import BUILD_KIND
 from swarmbus.kit.model.releases.build_log import LOG_LENGTH_MAX, BuildLog
 from swarmbus.kit.model.releases.build_records import PACKED_BYTES_MAX, BuildRecord, pack_build
 from swarmbus.operations.context import CallbackReporter, Context
-from swarmbus.operations.variables_record import AppVariables
 from swarmbus.releases.workflows.planning import build as planning
 from tests.shell.releases.test_releases import Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
@@ -115,7 +115,7 @@ def test_operator_versions_reach_only_confined_builds_and_operators(run: Any) ->
     async def test(blog: Blog) -> None:
         async def select(*, on_cluster: bool, is_confined: bool, stack: str = "blog") -> str:
             build: Any = SimpleNamespace(owners=[blog.spec("web")], is_confined=is_confined, _pins={})
-            build.stack, build.variables = stack, AppVariables()
+            build.stack, build.variables = stack, App()
             build.fetch_pins = partial(planning.SourceBuild.fetch_pins, build)
             return (await select_pins(Context(blog.client, CallbackReporter(None)), build, on_cluster=on_cluster))[
                 "a#0"

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import Conflict
+from swarmbus.kit.model.apps.app import AppChange
 from swarmbus.kit.model.releases.changes import CHANGES_MAX, list_changes, summarize_plan
 from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.kit.model.specs import Annotations, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.planning.change_text import (
@@ -56,7 +56,7 @@ def test_summary_is_bounded_and_names_application_variables() -> None:
     spec = ServiceSpec(annotations=Annotations(name="a"))
     steps = tuple(ReleaseStep(verb=PlanAction.CREATE, name=f"s{number}", spec=spec) for number in range(500))
     assert len(summarize_plan(ReleasePlan(stack="blog", steps=steps), {})) == CHANGES_MAX + 1
-    plan = ReleasePlan(stack="blog", previous_variables=VariableChanges(values={"B": "hunter2", "A": None}))
+    plan = ReleasePlan(stack="blog", is_partial=True, change=AppChange.of_variables({"B": "hunter2", "A": None}))
     assert summarize_changes(summarize_plan(plan, {}), "blog") == "changed variables A, B"
 
 

@@ -15,14 +15,14 @@ from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import build_command_parser
 from swarmbus.client.images import with_image
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.apps.app import AppChange
 from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseStep
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec, UpdateConfig
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import FailureAction, UpdateState
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.runtime.clock import SystemClock
-from swarmbus.operations.variables_record import fetch_variables, store_changes
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.rollback.rollback_target import deploy_sources
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
@@ -146,13 +146,13 @@ def test_stack_rm_leaves_retained_objects_and_those_that_they_use(run: Any) -> N
         )
         await deploy_with_retained_objects(blog)
         assert (await run_command(blog, "service", "update", "-d", "--config-add", "blog_used", "blog_db"))[0] == 0
-        await store_changes(blog.client, "blog", VariableChanges(values={"KEY": "a"}))
+        await store_app_change(blog.client, "blog", AppChange.of_variables({"KEY": "a"}))
         for user in "ana", "admin":
             with acting_as(user):
                 code, output = await run_command(blog, "stack", "rm", "blog")
             assert (code, output.splitlines()[-1]) == (0, RETAINED_LINE)
-            assert list_names(blog) - {"default", "swarmbus.env.1"} == {"db", "db-key", "db-file", "db-net", "used"}
-            assert (await fetch_variables(blog.client, "blog")).values == {"KEY": "a"}
+            assert list_names(blog) - {"default"} == {"db", "db-key", "db-file", "db-net", "used"}
+            assert (await fetch_app(blog.client, "blog")).environment == {"KEY": "a"}
         for command in ("ls",), ("ps", "blog"), ("services", "blog"):
             code, output = await run_command(blog, "stack", *command)
             assert code == 0

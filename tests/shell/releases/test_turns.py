@@ -24,8 +24,8 @@ from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import CallbackReporter, Context
-from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.rollout import http_check
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
@@ -82,7 +82,7 @@ def test_change_during_bad_release_applies_after_its_rollback(run, command):
         }
         changing = asyncio.create_task(commands[command]())
         await eventually(lambda: changing.done() or any("waiting for release 2" in line for line in output))
-        assert not (await fetch_variables(blog.client, "blog")).values
+        assert not (await fetch_app(blog.client, "blog")).environment
         await blog.crash("web")
         with pytest.raises(DeployFailed):
             await deploying
@@ -115,7 +115,7 @@ def test_wait_has_timeout_and_printed_rollback_ends_it(run):
         deploying = await blog.start_watched_release(render_app("v2"))
         with pytest.raises(DeadlineExceeded, match="nothing was changed"):
             await change_variables(create_deployment(blog, output := [], timeout_s=5), "blog", {"X": "3"})
-        assert not (await fetch_variables(blog.client, "blog")).values
+        assert not (await fetch_app(blog.client, "blog")).environment
         changing = asyncio.create_task(change_variables(create_deployment(blog), "blog", {"X": "3"}))
         await blog.roll_back(re.findall(r"swarmctl stack rollback --to (\d+) blog", output[0])[0])
         with pytest.raises(Conflict):
@@ -161,7 +161,7 @@ def test_rejected_variables_are_not_stored(run, is_deployed, changes):
             await blog.deploy(render_app("v1"))
         with pytest.raises(InvalidArgument):
             await change_variables(create_deployment(blog), "blog", changes)
-        assert not (await fetch_variables(blog.client, "blog")).values
+        assert not (await fetch_app(blog.client, "blog")).environment
         await blog.deploy(render_app("v2"))
 
     run(test)

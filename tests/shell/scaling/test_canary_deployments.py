@@ -22,8 +22,8 @@ from swarmbus.kit.model.specs import UpdateConfig
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, ProgressEvent
-from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.releases.core.rollout.events import Probe
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.rollout import http_check
@@ -109,7 +109,7 @@ async def set_bad_variable(
     deployment = Deployment(Context(client, CallbackReporter(progress)), DeployOptions(watch_s=0), DeploymentObserver())
     await change_variables(deployment, "shop", {"BAD": "1"})
     assert list(deployment.failures) == [crashing]
-    assert (await fetch_variables(client, "shop")).values == {}
+    assert (await fetch_app(client, "shop")).environment == {}
     assert swarm.service("shop_web").spec.task.container.env == ()
 
 

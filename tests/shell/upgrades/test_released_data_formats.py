@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import tarfile
 from collections import Counter
+from functools import reduce
 from pathlib import Path
 
 import msgspec
@@ -15,6 +16,7 @@ import pytest
 
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord
 from swarmbus.agent.taskd.records import exit_from_json, parse_json_object, spec_from_json
+from swarmbus.dispatcher.core.control.apps import plan_imports, read_app
 from swarmbus.dispatcher.shell.migration import plan_migration
 from swarmbus.features.alerts.records import AlertFormat, decode_alert
 from swarmbus.features.applications.git.follow.records import list_follows
@@ -22,6 +24,8 @@ from swarmbus.features.databases.core.archive_manifest import decode_manifest
 from swarmbus.features.databases.core.definitions import read_database
 from swarmbus.features.recovery.core.settings import find_settings, read_master_key
 from swarmbus.features.recovery.kit_file import read_kit
+from swarmbus.kit.model.apps.app import App, Maintenance
+from swarmbus.kit.model.apps.stored import decode_app, get_app_name
 from swarmbus.kit.model.extensions import BUILD_KIND
 from swarmbus.kit.model.objects import Config, Meta, Network, Secret, Service
 from swarmbus.kit.model.releases.build_records import BuildRecord
@@ -30,8 +34,6 @@ from swarmbus.kit.model.security.sign_ins import decode_sign_ins
 from swarmbus.kit.model.security.stored_logins import decode_auth, get_login_scope, get_secret_auth
 from swarmbus.kit.model.stored_operations import OperationState, decode_operations
 from swarmbus.kit.model.task_declarations import read_declaration
-from swarmbus.kit.model.workloads.app_variables import RecordEntries
-from swarmbus.kit.model.workloads.setting_entries import parse_settings
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.tables import TABLE_OF, with_meta
@@ -73,7 +75,7 @@ def extract_state_directory(sample: Path, tmp_path: Path) -> Path:
 def migrate_store(inspection: RaftFileInspector) -> StoreState:
     """Return the store as a new leader leaves it."""
     store = inspection.replay_log(inspection.log.entries.last_index).state
-    for number, ops in enumerate(plan_migration(store), 1):
+    for number, ops in enumerate((*plan_migration(store), *plan_imports(store, is_final=True)), 1):
         result, _ = store.apply(Transaction(client="migration", sequence=number, at=1.0, ops=tuple(ops)))
         assert result.conflict is None
     assert not plan_migration(store)
@@ -91,8 +93,8 @@ def test_released_state_directory_and_backup_load_with_same_objects(sample: Path
     store = migrate_store(inspection)
     assert inspection.torn_bytes == 0
     content = assemble_backup_content(decrypt_backup((sample / "swarm.backup").read_bytes(), PASSPHRASE))
-    saved = {obj.id: with_meta(obj, Meta()) for obj in content.objects if isinstance(obj, USER_OBJECT_TYPES)}
-    assert Counter(map(type, saved.values())) == objects
+    saved = {x.id: with_meta(x, Meta()) for x in content.objects if isinstance(x, USER_OBJECT_TYPES) or get_app_name(x)}
+    assert Counter(Config if get_app_name(x) else type(x) for x in saved.values()) == objects
     assert {key: with_meta(store.get(TABLE_OF[type(obj)], key), Meta()) for key, obj in saved.items()} == saved
     assert [manager.addr for manager in load_managers(directory / "state.json")] == [address]
     tasks = list((directory / "worker" / "tasks").glob("*/spec.json"))
@@ -166,9 +168,15 @@ def test_released_state_has_readable_application_database_and_recovery_records(t
     assert [each.app for each in list_follows(store)] == ["shop"]
     (build,) = (each.spec.payload for each in resources if each.spec.kind == BUILD_KIND)
     assert "built the shop" in msgspec.msgpack.decode(build, type=BuildRecord).unpack_log()
-    (variables,) = (msgspec.json.decode(each.spec.data, type=RecordEntries).values for each in store.configs.values())
-    site = parse_settings(variables)
-    assert (variables["COLOR"], site.domains, site.maintenance) == ("blue", ("shop.example.org",), True)
+    app = read_app(store, "shop")
+    assert (app.environment["COLOR"], app.hosts, app.maintenance) == ("blue", ("shop.example.org",), Maintenance())
+    assert not store.configs
+    content = assemble_backup_content(decrypt_backup((sample / "swarm.backup").read_bytes(), PASSPHRASE))
+    assert [decode_app(each) for each in content.objects if get_app_name(each)] == [app]
+    plans = [record.unpack_plan() for record in decode_releases(resources) if record.release.is_partial]
+    assert all(plan.is_partial for plan in plans)
+    undone = reduce(App.apply, [plan.undo for plan in reversed(plans) if plan.undo], app)
+    assert (undone.hosts, undone.maintenance, "COLOR" in undone.environment) == ((), None, False)
 
     (database,) = filter(None, map(read_database, store.services.values()))
     assert (database.roles.keys(), database.settings) == ({"analyst"}, {"work_mem": "8MB"})

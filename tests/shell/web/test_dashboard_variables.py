@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from swarmbus.features.applications.workflows import variable_edits
-from swarmbus.kit.model.attachments import AttachmentRequest
-from swarmbus.operations.variables_record import AppVariables, fetch_variables
+from swarmbus.kit.model.apps.app import App, AttachmentRequest
+from swarmbus.operations.apps import fetch_app
 from tests.shell.applications.test_app_variables import PRIVILEGED_STACK, deploy, effective_env, store, with_client
 from tests.shell.web.test_dashboard_permissions import TOKEN, fetch
 from tests.support.components.web_harness import WebHarness
@@ -52,8 +52,8 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
         web.close()
 
 
-def read_stored() -> AppVariables:
-    found: AppVariables = with_client(lambda client: fetch_variables(client, "shop"))
+def read_stored() -> App:
+    found: App = with_client(lambda client: fetch_app(client, "shop"))
     return found
 
 
@@ -69,7 +69,7 @@ def test_edits_are_stored_as_exact_text_and_update_only_application_processes(si
     with_client(lambda client: store(client, OLD="1"))
     body, reply = site.preview("OLD", **values)
     assert reply["effects"] == {"restarted": ["shop_web"], "rerun": [], "deferred": [], "notes": []}
-    assert read_stored().values == {"OLD": "1"}
+    assert read_stored().environment == {"OLD": "1"}
     assert site.send(PATH, body)[0] == 200
     assert {each["name"]: each["value"] for each in site.send(PATH)[1]["variables"]} == values
     assert effective_env(site.server) == {"MODE": "file", **values, "E": '{{"{{"}}.Node}}'}
@@ -89,7 +89,7 @@ def test_edits_are_rejected_when_variables_or_effects_changed_after_preview(site
     assert site.send(PATH, {**body, "preview": "other"})[0] == 409
     with_client(lambda client: store(client, A="theirs"))
     assert site.send(PATH, body)[0] == 409
-    assert read_stored().values == {"A": "theirs"}
+    assert read_stored().environment == {"A": "theirs"}
 
 
 def test_edits_are_rejected_when_variables_change_just_before_write(
@@ -102,7 +102,7 @@ def test_edits_are_rejected_when_variables_change_just_before_write(
     body, _ = site.preview(A="mine")
     monkeypatch.setattr(variable_edits.environment, "predict_steps", predict)
     assert site.send(PATH, body)[0] == 409
-    assert read_stored().values == {"A": "theirs"}
+    assert read_stored().environment == {"A": "theirs"}
 
 
 def test_admin_approves_only_edited_variables(site: Site) -> None:
@@ -116,25 +116,24 @@ def test_admin_only_process_receives_operator_value_only_after_approval(site: Si
     with_client(lambda client: store(client, is_admin=False, LD_PRELOAD="x"))
     assert site.send(PATH)[1]["variables"] == [{"name": "LD_PRELOAD", "value": "x", "needs_approval": True}]
     assert site.save(A="1")[0] == 403
-    assert (read_stored().values, effective_env(site.server)) == ({"LD_PRELOAD": "x"}, {"MODE": "file"})
+    assert (read_stored().environment, effective_env(site.server)) == ({"LD_PRELOAD": "x"}, {"MODE": "file"})
     assert site.save(A="1", LD_PRELOAD="x")[0] == 200
     assert read_stored().unapproved == set()
 
 
 def test_attachment_is_listed_separately_and_cannot_be_edited(site: Site) -> None:
     request = AttachmentRequest(noun="database", name="main", prefix="DATABASE")
-    with_client(lambda client: store(client, is_admin=True, **request.entries))
+    with_client(lambda client: store(client, request))
     listed = site.send(PATH)[1]
     assert listed["variables"] == []
     assert listed["attached"] == [{"name": "DATABASE_URL", "origin": "database main", "is_pending": True}]
-    assert site.save(request.key)[0] == 400
     assert "replaces the value from database main" in site.preview(DATABASE_URL="x")[1]["effects"]["notes"][0]
 
 
 @pytest.mark.parametrize("values", [{}, {"1A": "hush"}, {"A": "hush\0"}, {"A": "hush" * 40_000}, {"A": 1}])
 def test_invalid_edit_is_rejected_without_its_value(site: Site, values: Any) -> None:
     status, reply = site.save(**values)
-    assert (status, "hush" in reply["message"], read_stored().values) == (400, False, {})
+    assert (status, "hush" in reply["message"], read_stored().environment) == (400, False, {})
 
 
 def test_pasted_file_is_literal_and_never_reads_host_environment(site: Site) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.blocking import LoopThread
 from swarmbus.dispatcher.core.base.results import RequestResult
+from swarmbus.dispatcher.core.control.apps import list_apps, update_app
 from swarmbus.dispatcher.core.control.filters import list_nodes
 from swarmbus.dispatcher.core.control.networks import with_network_ids
 from swarmbus.dispatcher.core.control.released_ports import track_released_ports
@@ -45,6 +46,7 @@ from swarmbus.kit.messages import (
     task_reports,
 )
 from swarmbus.kit.messages import exec as commands
+from swarmbus.kit.messages.apps import LIST_APPS, UPDATE_APP, UpdateAppRequest
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentReply, CheckDeploymentRequest
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
 from swarmbus.kit.messages.images import RESOLVE, RegistryImage, ResolveImage
@@ -70,7 +72,7 @@ from swarmbus.kit.model.objects import (
     TaskStatus,
 )
 from swarmbus.kit.model.port_protections import build_removal_error, list_removed_protections
-from swarmbus.kit.model.security.users import decode_user
+from swarmbus.kit.model.security.users import UserRole, decode_user
 from swarmbus.kit.model.specs import Global, Replicated
 from swarmbus.kit.model.states import NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.storage.app_directories import CHECK_COMMAND
@@ -201,6 +203,8 @@ class ControlServer:
         self.register(table, diagnosis.HISTORY, lambda context, request: diagnosis.HistoryReply())
         # Without START_RELEASE, a command runs its release itself, as in safe mode. So the history stays empty.
         self.register(table, releases.LIST_RELEASES, lambda *_: releases.ReleaseList())
+        self.register(table, LIST_APPS, lambda _, request: list_apps(self.state, request.name, None))
+        self.register(table, UPDATE_APP, self._update_app)
         self.register(table, releases.LIST_BUILDS, lambda *_: releases.BuildList())
         self.register(table, releases.SAVE_BUILD, lambda *_: Empty())
         self.register(table, follows.LIST_FOLLOWS, lambda *_: follows.FollowList())
@@ -376,6 +380,13 @@ class ControlServer:
             details = Details(reason=self.missing_image_reason, local_digests=self.local_digests)
             raise FailedPrecondition("manifest unknown", details)
         return self.registry[request.image]
+
+    def _update_app(self, context: Context, request: UpdateAppRequest) -> Empty:
+        is_admin = self._whoami(context, Empty()).role is UserRole.ADMIN
+        request = replace(request, change=request.change.made_by(is_admin=is_admin))
+        if ops := update_app(self.state, request, None, self.ids.new("app")).ops:
+            self.commit(*ops)
+        return Empty()
 
     def _unlock_key(self, context: Context, request: identity.UnlockKeyRequest) -> identity.UnlockKeyReply:
         locked = self._cluster().spec.auto_lock_managers

@@ -8,12 +8,13 @@ from msgspec.structs import replace
 from swarmbus.features.applications.core.derived_values import find_derivations
 from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.apps.app import App, AppChange, Trust, Variable
+from swarmbus.kit.model.apps.derivations import Derivation
 from swarmbus.kit.model.networking.ingress import get_effective_ports, list_hostnames
 from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.workloads.app_domains import with_domains, without_domains
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
-from swarmbus.kit.model.workloads.derivations import Derivation
 from tests.support.components.user_requests import build_spec
 
 ADDRESS = Derivation(url="http://10.0.0.5:31000")
@@ -86,17 +87,24 @@ def test_domain_is_rejected_when_port_cannot_serve_it(port: str) -> None:
     ],
 )
 def test_variable_without_stored_derivation_follows_domains(name: str, old: str, new: str) -> None:
-    assert find_derivations({name: old}, (), [ADDRESS])[name].render(name, ["*.w.test", "a.test"]) == new
+    assert (
+        find_derivations(App(variables=(Variable(name=name, value=old),)), [ADDRESS])[name].render(
+            name, ["*.w.test", "a.test"]
+        )
+        == new
+    )
 
 
 def test_variables_of_user_are_not_derived() -> None:
-    entries = {"DB_HOST": "10.0.0.5", "ALLOWED_HOSTS": "10.0.0.5,mine.test", **ADDRESS.to_entry("ALLOWED_HOSTS")}
-    assert not find_derivations(entries, (), [ADDRESS])
+    edited = Variable(name="ALLOWED_HOSTS", value="10.0.0.5,mine.test", derivation=ADDRESS)
+    assert not find_derivations(App(variables=(Variable(name="DB_HOST", value="10.0.0.5"), edited)), [ADDRESS])
 
 
-def test_derivation_of_operator_does_not_apply_to_variable_of_admin() -> None:
-    entry = ADDRESS.to_entry("DB_HOST")
-    assert not find_derivations({"DB_HOST": "10.0.0.5", **entry}, entry, [ADDRESS])
+@pytest.mark.parametrize("trust", Trust)
+def test_admin_who_repeats_value_keeps_only_derivation_of_admin(trust: Trust) -> None:
+    old = App(variables=(Variable(name="DB_HOST", value="10.0.0.5", derivation=ADDRESS, trust=trust),))
+    new = old.apply(AppChange.of_variables(old.environment))
+    assert bool(find_derivations(new, [ADDRESS])) is (trust is not Trust.OPERATOR)
 
 
 def test_derivation_ignores_another_route_to_same_port() -> None:

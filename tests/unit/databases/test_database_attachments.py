@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 import msgspec
 import pytest
@@ -21,13 +21,8 @@ from swarmbus.features.databases.core.replacements import check_not_converted, c
 from swarmbus.features.databases.core.variable_templates import parse_templates
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from swarmbus.kit.model.attachments import (
-    ATTACHMENTS_LABEL,
-    Attachment,
-    AttachmentRequest,
-    parse_requests,
-    without_attachments,
-)
+from swarmbus.kit.model.apps.app import AttachmentRequest, Trust
+from swarmbus.kit.model.attachments import ATTACHMENTS_LABEL, Attachment, without_attachments
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.validation.secret_variables import find_referenced_secrets
@@ -62,9 +57,10 @@ def read_environment(spec: ServiceSpec) -> dict[str, str]:
 def request(
     specs: Sequence[ServiceSpec], name: str, *, is_approved: bool, current: Sequence[ServiceSpec] = ()
 ) -> list[ServiceSpec]:
-    wanted = AttachmentRequest(noun=NOUN, name=name, prefix="DATABASE")
-    by_name, unapproved = {each.annotations.name: each for each in current}, () if is_approved else (wanted.key,)
-    return StackAttachments("shop", CATALOG, by_name, [wanted], unapproved, HOST_ACCESS_ONLY).attach(specs, {})
+    trust = Trust.APPROVED if is_approved else Trust.OPERATOR
+    wanted = AttachmentRequest(noun=NOUN, name=name, prefix="DATABASE", trust=trust)
+    by_name = {each.annotations.name: each for each in current}
+    return StackAttachments("shop", CATALOG, by_name, [wanted], HOST_ACCESS_ONLY).attach(specs, {})
 
 
 @pytest.mark.parametrize(
@@ -141,7 +137,7 @@ def test_link_is_ignored_when_service_does_not_mount_password() -> None:
 def test_link_to_database_of_other_stack_is_never_declared() -> None:
     links = [replace(LINK, is_declared=True), replace(LINK, name="bank_db", prefix="BANK", is_declared=True)]
     spec = set_attachments(parse("web: {image: a}")[0], links, CATALOG, None)
-    inputs = StackAttachments("shop", CATALOG, {}, [], (), HOST_ACCESS_ONLY)
+    inputs = StackAttachments("shop", CATALOG, {}, [], HOST_ACCESS_ONLY)
     assert [each.name for each in inputs.list_declared(spec)] == ["shop_db"]
 
 
@@ -263,41 +259,37 @@ def test_invalid_template_is_rejected(argument: str) -> None:
         parse_templates([argument])
 
 
-def test_templates_are_stored_as_values_of_separate_entries() -> None:
-    assert NAMED.entries == {"@database/shop_db/DATABASE/": "", "@database/shop_db/DATABASE//LD_PRELOAD": "/a.so"}
-    assert parse_requests({**NAMED.entries, "A": "1", "@database/gone/DATABASE//A": "1"}) == (NAMED,)
+def test_admins_request_approves_only_templates_that_it_repeats() -> None:
+    request = replace(NAMED, templates={"OTHER": "1"}).extend([NAMED.with_trust(Trust.OPERATOR)])
+    assert {name: request.is_template_approved(name) for name in request.templates} == {
+        "LD_PRELOAD": False,
+        "OTHER": True,
+    }
 
 
 def test_unapproved_template_reaches_admin_only_service_only_if_unchanged() -> None:
-    def attach(wanted: AttachmentRequest, unapproved: Collection[str], *current: ServiceSpec) -> ServiceSpec:
+    def attach(wanted: AttachmentRequest, *current: ServiceSpec) -> ServiceSpec:
         by_name = {each.annotations.name: each for each in current}
-        inputs = StackAttachments("shop", CATALOG, by_name, [wanted], unapproved, HOST_ACCESS_ONLY)
+        inputs = StackAttachments("shop", CATALOG, by_name, [wanted], HOST_ACCESS_ONLY)
         return inputs.attach(parse("web: {x-driver: process, command: a}"), {})[0]
 
-    approved, key = attach(NAMED, ()), NAMED.format_key("LD_PRELOAD")
-    assert attach(NAMED, NAMED.entries, approved) == approved
+    approved = attach(NAMED)
+    assert attach(NAMED.with_trust(Trust.OPERATOR), approved) == approved
     operators = set_attachments(parse("web: {image: a}")[0], list_attached_databases(approved), CATALOG, None)
     for wanted, current in ((NAMED, operators), (replace(NAMED, templates={"LD_PRELOAD": "/b.so"}), approved)):
         with pytest.raises(PermissionDenied, match="unlike LD_PRELOAD"):
-            attach(wanted, (key,), current)
+            attach(replace(wanted, unapproved_templates=("LD_PRELOAD",)), current)
 
 
 def test_declared_link_never_has_templates_from_label() -> None:
     link = replace(LINK, is_declared=True, templates={"LD_PRELOAD": "/a.so"})
     spec = set_attachments(parse("web: {image: a}")[0], [link], CATALOG, None)
-    assert not StackAttachments("shop", CATALOG, {}, [], (), HOST_ACCESS_ONLY).list_declared(spec)[0].templates
+    assert not StackAttachments("shop", CATALOG, {}, [], HOST_ACCESS_ONLY).list_declared(spec)[0].templates
 
 
 def test_attachment_of_missing_database_is_not_copied_into_admin_only_service() -> None:
     link = replace(LINK, is_declared=True, templates={"LD_PRELOAD": "/a.so"})
     current = set_attachments(parse("web: {image: a}")[0], [link], CATALOG, None)
-    inputs = StackAttachments("shop", Catalog({}, {}, {}), {"shop_web": current}, [], (), HOST_ACCESS_ONLY)
+    inputs = StackAttachments("shop", Catalog({}, {}, {}), {"shop_web": current}, [], HOST_ACCESS_ONLY)
     with pytest.raises(NotFound):
         inputs.attach(parse("web: {x-driver: process, command: a}"), {"shop_web": inputs.list_declared(current)})
-
-
-def test_only_new_request_removes_leftover_templates() -> None:
-    leftover = NAMED.format_key("OLD")
-    stored = {leftover: "1", "@database/other/DATABASE//OLD": "1", "OLD": "1"}
-    assert NAMED.build_changes(stored) == {leftover: None, **NAMED.entries}
-    assert NAMED.build_changes(stored | NAMED.entries) == NAMED.entries

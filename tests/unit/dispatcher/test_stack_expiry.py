@@ -7,7 +7,10 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.control.apps import update_app
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
+from swarmbus.kit.messages.apps import UpdateAppRequest
+from swarmbus.kit.model.apps.app import AppChange
 from swarmbus.kit.model.ids import ConfigId, NetworkId, NodeId, SecretId
 from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
@@ -29,7 +32,6 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
-from swarmbus.kit.model.workloads.app_variables import format_record_name
 from swarmbus.kit.model.workloads.stack_expiry import (
     EXPIRY_LABEL,
     StackEnd,
@@ -408,9 +410,10 @@ def test_retained_service_expires_with_stack_only_if_it_has_expiry_label(ends: b
 
 @pytest.mark.parametrize("data", ["none", "volume", "database"])
 def test_variables_expire_only_with_last_data(data: str) -> None:
-    harness, name = Harness(), format_record_name(PREVIEW, 1)
-    spec = ConfigSpec(annotations=Annotations(name=name, labels=labels(PREVIEW)))
-    harness.swarm.write(create(Config(id=ConfigId("variables"), spec=spec)))
+    harness, change = Harness(), AppChange.of_variables({"A": "1"})
+    harness.swarm.write(
+        *update_app(harness.swarm.state, UpdateAppRequest(stack=PREVIEW, change=change), None, "app").ops
+    )
     if data == "volume":
         harness.run(PREVIEW, "files", f"{PREVIEW}_unlisted", labels(PREVIEW))
     elif data == "database":
@@ -418,4 +421,4 @@ def test_variables_expire_only_with_last_data(data: str) -> None:
     for seconds in (3 * DAY_S + 60, 600, 600):
         harness.pass_time(seconds)
     assert expiry_record_name(PREVIEW) not in harness.preview_names
-    assert (name in harness.preview_names) is (data != "none")
+    assert ("app" in harness.swarm.state.resources) is (data != "none")

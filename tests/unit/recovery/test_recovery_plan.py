@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.ca.core.certificate_orders import plan_orders
+from swarmbus.dispatcher.core.control.apps import read_app
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore
 from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.listing import list_issues
@@ -25,6 +24,9 @@ from swarmbus.features.volume_backups.records import SAVE
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.host_usage import DiskUsage, HostUsage, NodeUsage
 from swarmbus.kit.model import specs
+from swarmbus.kit.model.apps.app import App, Variable
+from swarmbus.kit.model.apps.derivations import Derivation
+from swarmbus.kit.model.apps.stored import encode_app
 from swarmbus.kit.model.objects import AcmeAccount, Config, Extension, LocalVolume, Resource, Secret, Service, Volume
 from swarmbus.kit.model.paused_activities import Activity, with_resumed
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
@@ -34,8 +36,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import DependencyCondition, MountType, PublishMode, RestartCondition, TaskState
 from swarmbus.kit.model.storage.local_volumes import HeldVolume, build_local_volume_id
 from swarmbus.kit.model.storage.volumes import VolumeSpec
-from swarmbus.kit.model.workloads.app_variables import format_record_name, get_app_variables, with_app_variables
-from swarmbus.kit.model.workloads.derivations import Derivation, read_derivations
+from swarmbus.kit.model.workloads.app_variables import get_app_variables, with_app_variables
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, StackEnd, expiry_label_value, expiry_record_name
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.images.push import build_image_store_spec
@@ -428,16 +429,15 @@ def test_state_records_outage_unless_release_is_in_progress(is_release):
 def test_derived_variables_follow_new_address():
     derivation = Derivation(url="http://192.0.2.1:8000")
     variables = {"ALLOWED_HOSTS": "192.0.2.1", "OWN": "192.0.2.1"}
-    labels, entries = {STACK_LABEL: "shop"}, {**variables, **derivation.to_entry("ALLOWED_HOSTS")}
-    annotations = specs.Annotations(name=format_record_name("shop", 1), labels=labels)
-    record = Config(
-        id="env", spec=specs.ConfigSpec(annotations=annotations, data=json.dumps({"values": entries}).encode())
+    labels = {STACK_LABEL: "shop"}
+    derived = Variable(name="ALLOWED_HOSTS", value="192.0.2.1", derivation=derivation)
+    record = Resource(
+        id="app", spec=encode_app("shop", App(variables=(derived, Variable(name="OWN", value="192.0.2.1"))))
     )
     old = a_cluster(with_app_variables(replace_labels(a_service_spec(), labels), variables))
     new = Recovered().recover([record, *save(old)], host="192.0.2.2")
     assert get_app_variables(new.state.services["id-web"].spec) == {"ALLOWED_HOSTS": "192.0.2.2", "OWN": "192.0.2.1"}
-    stored = json.loads(new.state.configs["env"].spec.data)["values"]
-    assert read_derivations(stored)["ALLOWED_HOSTS"].url == "http://192.0.2.2:8000"
+    assert read_app(new.state, "shop").list_derived()["ALLOWED_HOSTS"].url == "http://192.0.2.2:8000"
 
 
 def assign(saved, sizes, free, **description):

@@ -36,7 +36,6 @@ from swarmbus.kit.model.specs import (
     SecretSpec,
     VolumeCopy,
 )
-from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
@@ -81,13 +80,6 @@ def test_secret_is_listed_once_with_its_services() -> None:
     assert summary == [("key", 2, ["shop"]), ("old", 1, [])]
     assert result["configs"][0]["used_by"] == []
     assert "hush" not in str(result)
-
-
-def test_variables_of_application_are_not_listed_as_config() -> None:
-    names = ("shop_swarmbus.env.3", "shop_site.conf")
-    specs = (ConfigSpec(annotations=Annotations(name=name, labels={STACK_LABEL: "shop"})) for name in names)
-    configs = tuple(Config(id=ConfigId(spec.annotations.name), spec=spec) for spec in specs)
-    assert [each["name"] for each in seen(configs=configs)["configs"]] == ["shop_site.conf"]
 
 
 @pytest.mark.parametrize(

@@ -56,6 +56,7 @@ from swarmbus.dispatcher.core.versions.specs import build_spec_version, iter_sec
 from swarmbus.kit.errors import InvalidArgument, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.backup import GROUP_BYTES_MAX, ITEM_BYTES_MAX, ITEM_OBJECTS_MAX, StoredObject
+from swarmbus.kit.model.apps.stored import APPS_EXTENSION, get_app_name
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_task_active, is_task_live
@@ -273,6 +274,8 @@ class _PartRestore:
                 if obj.slot or self._is_recovery:
                     yield replace(with_meta(obj, Meta()), node_id=None if obj.slot else obj.node_id, networks=())
             case Resource():
+                if get_app_name(obj) and self._get(Table.EXTENSION, APPS_EXTENSION.id) is None:
+                    yield APPS_EXTENSION  # A backup of 0.5.0 lacks it.
                 yield with_meta(self._apply_record_rules(stop_restored_operation(obj, self._at)), Meta())
             case _:
                 yield with_meta(self._apply_record_rules(obj), Meta())

@@ -14,7 +14,7 @@ from swarmbus.dispatcher.core.base.results import (
 )
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, Problem, reject
 from swarmbus.kit.model.derived_ids import derive_object_id
-from swarmbus.kit.model.extensions import LEASES_KIND, OPERATIONS_KIND, ExtensionSpec, ResourceSpec
+from swarmbus.kit.model.extensions import APPS_KIND, LEASES_KIND, OPERATIONS_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.problems import Problems
@@ -43,7 +43,7 @@ def create_extension(view: StoreView, spec: ExtensionSpec, request_id: str, fres
     """Return the write that creates an extension, or no write if this request already created it."""
     reject(validate_extension_spec(spec))
     name = spec.annotations.name
-    if name.lower() in {*Table, LEASES_KIND, OPERATIONS_KIND}:
+    if name.lower() in {*Table, APPS_KIND, LEASES_KIND, OPERATIONS_KIND}:
         raise AlreadyExists(f"{name!r} is a built-in object type; choose another name")
     extension_id = ExtensionId(derive_object_id(Table.EXTENSION, request_id, fresh_id))
     return build_idempotent_create(view.extensions.get(extension_id), Extension(id=extension_id, spec=spec))
@@ -99,7 +99,9 @@ def remove_resource(view: StoreView, resource_id: ResourceId) -> RequestResult:
 
 
 def _check_writable(spec: ResourceSpec) -> None:
-    """Reject a user's write to an operation, or to a stored lease, which could give the lease a second holder."""
+    """Reject a user's write to an application or an operation, or to a stored lease, which could give the lease a second holder."""
+    if spec.kind.lower() == APPS_KIND:
+        raise FailedPrecondition("only the leader can change an application: use `swarmctl env` or `swarmctl app`")
     if spec.kind.lower() == OPERATIONS_KIND:
         raise FailedPrecondition("only the leader can change an operation: use `swarmctl operation cancel` to stop one")
     if spec.kind.lower() == LEASES_KIND or spec.annotations.name.lower().startswith(f"{LEASES_KIND}:"):

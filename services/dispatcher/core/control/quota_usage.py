@@ -12,12 +12,14 @@ from msgspec.structs import asdict
 
 from swarmbus.dispatcher.core.tasks.replacement import may_still_be_running
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.apps.stored import get_app_name
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_task_active, is_task_live
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import (
     Config,
     Network,
+    Resource,
     Secret,
     Service,
     SpecVersion,
@@ -38,7 +40,7 @@ STOP_S_MAX: Final = 600.0
 QUICK_STOP_S: Final = 30.0
 TASK_RESOURCES: Final = ("nano_cpus", "memory_bytes", "tasks")
 
-Counted = Service | Secret | Config | Network | Volume
+Counted = Service | Secret | Config | Network | Volume | Resource
 Usage = Counter[str]
 """The amount used of each resource, with the same keys as ``RESOURCES``."""
 
@@ -53,7 +55,7 @@ class QuotaUsageMeter:
         self._node_counts: dict[tuple[str, ...], int] = {}
         self._stack_totals: dict[str, Usage] = {}
         self._by_stack: dict[str, list[Counted]] = {}
-        tables = (view.services, view.secrets, view.configs, view.networks, view.volumes)
+        tables = (view.services, view.secrets, view.configs, view.networks, view.volumes, view.resources)
         objects: Iterable[Counted] = chain.from_iterable(table.values() for table in tables)
         for item in objects:
             self._by_stack.setdefault(get_stack_name(item), []).append(item)
@@ -110,6 +112,8 @@ class QuotaUsageMeter:
             case Secret(superseded_by=None):
                 return Counter(secrets=1, objects=1)
             case Config(superseded_by=None):
+                return Counter(configs=1, objects=1)
+            case Resource() if get_app_name(item):
                 return Counter(configs=1, objects=1)
             case Network():
                 return Counter(networks=1, objects=1)

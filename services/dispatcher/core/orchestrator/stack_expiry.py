@@ -28,16 +28,16 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.local_volumes.affinity import find_tasks_using_volume
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.versions.specs import iter_secret_and_config_ids
+from swarmbus.kit.model.apps.stored import get_app_name
 from swarmbus.kit.model.ids import ConfigId, NodeId
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
-from swarmbus.kit.model.objects import Config, LocalVolume, Network, Node, Object, Secret, Service
+from swarmbus.kit.model.objects import Config, LocalVolume, Network, Node, Object, Resource, Secret, Service
 from swarmbus.kit.model.retained_objects import outlives_stack
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
-from swarmbus.kit.model.workloads.app_variables import parse_record_revision
 from swarmbus.kit.model.workloads.stack_expiry import LEFT, StackEnd, expires_with_stack, parse_expiry_record
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -57,7 +57,16 @@ CLOCK_SKEW_S: Final = 60.0
 class StackExpiryLoop:
     name = "stack's end"
     tables = frozenset(
-        {Table.SERVICE, Table.SPEC, Table.NETWORK, Table.SECRET, Table.CONFIG, Table.LOCAL_VOLUME, Table.NODE}
+        {
+            Table.SERVICE,
+            Table.SPEC,
+            Table.NETWORK,
+            Table.SECRET,
+            Table.CONFIG,
+            Table.RESOURCE,
+            Table.LOCAL_VOLUME,
+            Table.NODE,
+        }
     )
 
     def __init__(self) -> None:
@@ -139,9 +148,7 @@ class StackExpiryLoop:
     ) -> Iterator[AtomicWriteStep]:
         """Yield the next removal step. The remaining objects are checked again after it is committed."""
         services = _find_stack_services(view, expiry)
-        found: list[Service | Network | Secret | Config] = [*services] or list(
-            _find_unused_stack_objects(view, record, expiry)
-        )
+        found: list[Object] = [*services] or list(_find_unused_stack_objects(view, record, expiry))
         if found:
             yield _build_removal_step(record, found, "services" if services else "networks, secrets and configs")
             return
@@ -175,7 +182,7 @@ def _get_labels(obj: Service | Network | Secret | Config) -> dict[str, str]:
 
 def _find_unused_stack_objects(
     view: PlannerView, record: Config, expiry: StackEnd
-) -> Iterator[Network | Secret | Config]:
+) -> Iterator[Network | Secret | Config | Resource]:
     """Yield the remaining objects of a stack that has no services, except those that are still in use."""
     specs = list(_iter_current_and_previous_specs(view))
     networks = {use.target for spec in specs for use in spec.task.networks}
@@ -199,9 +206,10 @@ def _find_unused_stack_objects(
             and expiry.includes(_get_labels(config))
             and config.id not in payloads
             and config.name.lower() not in error_pages
-            and not (parse_record_revision(config.spec.annotations) and _has_data(view, expiry.stack))
         ):
             yield config
+    if not expiry.group and not _has_data(view, expiry.stack):
+        yield from (app for app in view.resources.values() if get_app_name(app) == expiry.stack)
 
 
 def _has_data(view: PlannerView, stack: str) -> bool:

@@ -34,7 +34,6 @@ from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator
 from swarmbus.dispatcher.core.permissions.protection import Protection, describe_protected_service
 from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denial_reason, service_label_denial
 from swarmbus.dispatcher.core.permissions.stack_isolation import StackIsolation
-from swarmbus.dispatcher.core.permissions.unchanged_variables import keeps_only_admin_values
 from swarmbus.dispatcher.core.permissions.users import find_named_user, find_user
 from swarmbus.dispatcher.core.permissions.volume_owners import list_foreign_volumes
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, Problem, reject
@@ -77,7 +76,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_key,
 )
 from swarmbus.kit.model.validation.list_limits import list_limit_problems
-from swarmbus.kit.model.workloads.app_variables import UNCHANGED_RECORD_LABEL, is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.build_tasks import is_build_task, is_untrusted_build
 from swarmbus.kit.model.workloads.canary import can_abort_update
 from swarmbus.kit.model.workloads.confinement import CONFINED
@@ -236,6 +235,18 @@ class PermissionCheck:
                 problems = dict.fromkeys(self._scope.find_problems(Claims(new.spec), Claims(before or _NO_SPEC)))
                 reject(() if problems and self._is_restored(new.spec, before) else problems)
         self._deny_first(self._user, self._judge_change(old, new), old or new)
+
+    def check_app_change(self, app: str) -> None:
+        """Raise PermissionDenied unless the user may change the record of an application."""
+        if self._user is None:
+            return
+        _check_can_write(self._user)
+        if (stacks := self._user.stacks) and not matches_any_stack(app, stacks):
+            raise PermissionDenied(f"you have access only to {', '.join(stacks)}, not to stack {app}")
+        for service in self._protection.services:
+            if get_stack_name(service) == app and is_app_process(service.spec):
+                reason = f"service {service.name} {self._protection.get_reason('service', service.name)}"
+                self._deny_first(self._user, iter([f"cannot change the variables of {app}: {reason}"]), service)
 
     def authorize_exec(self, request: OpenExec) -> OpenExec:
         """Return the exec request to run. Anything but reading resource usage counts as a write to the service."""
@@ -465,22 +476,16 @@ class PermissionCheck:
         elif not is_removed and not _is_plain_network(new.spec):
             yield "a network with a custom driver, options, or addresses can affect the host network"
         labels = {} if old is None else old.spec.annotations.labels
-        has_claim = old is None and UNCHANGED_RECORD_LABEL in new.spec.annotations.labels
-        if has_claim and isinstance(new, Config) and keeps_only_admin_values(self._state, new):
-            labels = {UNCHANGED_RECORD_LABEL: "true"}
         yield get_label_denial_reason(LabeledObjectType(kind), new.spec.annotations, labels)
 
     def _judge_config(self, old: Config | None, new: Config) -> Iterator[str]:
-        """Judge the configs that affect a stack's services without being named in their specs."""
+        """Judge an expiry record, which affects a stack's services without being named in their specs."""
         expiry, known = parse_expiry_record(new), None if old is None else parse_expiry_record(old)
         if expiry is not None and (known is None or expiry.volumes != known.volumes or expiry.at < known.at):
             yield from self._judge_leftovers(expiry.includes_volume)
             yield from self._judge_owners(expiry.includes_volume)
-        apps = {get_stack_name(each) for each in (old, new) if each and parse_record_revision(each.spec.annotations)}
         for service in self._protection.services:
             reason = f"service {service.name} {self._protection.get_reason('service', service.name)}"
-            if get_stack_name(service) in apps and is_app_process(service.spec):
-                yield f"cannot change the variables of {get_stack_name(service)}: {reason}"
             is_expiring = expiry is not None and expiry.includes(service.spec.annotations.labels)
             if expiry is not None and is_expiring and (known is None or expiry.at < known.at):
                 yield f"cannot make {expiry.group or f'stack {expiry.stack}'} expire earlier: {reason}"

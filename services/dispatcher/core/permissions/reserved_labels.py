@@ -48,9 +48,7 @@ from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABE
 from swarmbus.kit.model.workloads import stack_expiry
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, MAINTENANCE_LABEL, PROXY_LABEL
 from swarmbus.kit.model.workloads.app_variables import (
-    ADMIN_RECORD_LABEL,
     GENERATED_LABEL,
-    UNCHANGED_RECORD_LABEL,
     VARIABLES_LABEL,
 )
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
@@ -118,7 +116,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
         set_on=(LabeledObjectType.CONFIG,), is_valid=_lists_own_volumes, removable=True
     ),
     FINGERPRINT: LabelPermissions(set_on=(LabeledObjectType.SECRET,), is_valid=_has_valid_fingerprint, removable=True),
-    VARIABLES_LABEL: LabelPermissions(set_on=(LabeledObjectType.SERVICE, LabeledObjectType.CONFIG), removable=True),
+    VARIABLES_LABEL: ON_SERVICES,
     # The label guards against mistakes, and isn't a permission: whoever may change an object may also remove it.
     RETAINED_LABEL: LabelPermissions(
         set_on=(
@@ -172,8 +170,6 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
     stack_expiry.LEFT: REMOVABLE,
     REJECTED_FINGERPRINT_LABEL: REMOVABLE,
     SHARED_LABEL: ADMINS_ONLY,
-    ADMIN_RECORD_LABEL: ADMINS_ONLY,
-    UNCHANGED_RECORD_LABEL: ADMINS_ONLY,  # ``unchanged_variables`` has the exception.
     SYSTEM_SECRET_LABEL: ADMINS_ONLY,
     REGISTRY_LABEL: ADMINS_ONLY,
     LOGIN_STACK_LABEL: ADMINS_ONLY,

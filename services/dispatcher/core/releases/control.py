@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.release_status import TEXT_LENGTH_MAX, end_release, with_status
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
+from swarmbus.dispatcher.core.control.apps import read_app, update_app
 from swarmbus.dispatcher.core.permissions.dropped_grants import list_unused_grants, revoke_stack_grants
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.dispatcher.core.releases import rollback_targets
@@ -38,6 +39,7 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.features import load_parts
+from swarmbus.kit.messages.apps import UpdateAppRequest
 from swarmbus.kit.messages.releases import (
     PACKED_PLAN_BYTES_MAX,
     ReleaseReply,
@@ -45,6 +47,7 @@ from swarmbus.kit.messages.releases import (
     StartReleaseRequest,
 )
 from swarmbus.kit.model.actors import split_actor
+from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.derived_ids import derive_object_id
 from swarmbus.kit.model.extensions import RELEASE_KIND
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
@@ -136,6 +139,12 @@ def start_release(
     _check_active_limit(plan, earlier, operator)
     plan = plan if operator is None else without_known_logins(state, replace(plan, sharing=None))
     plan = with_verified_targets(plan, earlier, operator)
+    plan = replace(plan, previous_app=read_app(state, plan.stack) if plan.change else App())
+    app_ops: tuple[Op, ...] = ()
+    if plan.change:  # The change of a full release is only checked here.
+        app_ops = update_app(
+            state, UpdateAppRequest(stack=plan.stack, change=plan.change), operator, f"app-{release_id}"
+        ).ops
     (actor, account), number = split_actor(by), _get_next_number(earlier)
     release = Release(id=release_id, stack=plan.stack, number=number, by=actor, account=account, started_at=now)
     if earlier:  # Only a user's own new deployment gives that user's next rollback something to undo.
@@ -157,8 +166,8 @@ def start_release(
     if operator:
         expired += _select_over_share(state, operator, sum(map(_measure, created)))
     removed = {each.release.id: state.resources[each.release.id] for each in expired if each is not baseline}
-    ops = [*map(create, resources), *map(build_remove_op, removed.values())]
-    if operator is None and not plan.is_rollback and plan.previous_variables is None:
+    ops = [*map(create, resources), *map(build_remove_op, removed.values()), *(app_ops if plan.is_partial else ())]
+    if operator is None and not plan.is_rollback and not plan.is_partial:
         ops += revoke_stack_grants(state, plan.stack)
     if state.find_id_by_name(Table.EXTENSION, RELEASE_KIND) is None:
         ops.insert(0, create(Extension(id=_EXTENSION_ID, spec=RELEASE_KIND_SPEC)))
@@ -196,7 +205,7 @@ def _build_record(state: StoreState, plan: ReleasePlan, release: Release, user_k
         undoes=plan.undoes,
         origin=0 if target is None else target.release.origin or target.release.restores or plan.restores,
         images={name: spec.task.container.image for name, spec in plan.specs.items()},
-        is_partial=plan.previous_variables is not None,
+        is_partial=plan.is_partial,
         one_time=rollback_targets.list_one_time_services(state, plan.stack),
     )
     restored = () if target is None or target.release.state.is_active else target.config_ids

@@ -100,7 +100,7 @@ def plan_baseline(
 
     The services may come from Docker Swarm, from a version without releases, or from ``service update``.
     """
-    if plan.is_rollback or plan.previous_variables is not None or any(x.release.state.is_active for x in earlier):
+    if plan.is_rollback or plan.is_partial or any(x.release.state.is_active for x in earlier):
         return None
     if operator is None and plan.source == MIGRATION_SOURCE and not plan.changed:  # It records the same version.
         return None

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.attachment_keys import is_variable_key
+from swarmbus.kit.model.apps.app import Variable
 from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan, ReleaseRecord, ReleaseState, is_same_deployment
 from swarmbus.kit.model.releases.steps import is_unverified_change
 from swarmbus.kit.model.security.registry_logins import get_login, is_same_registry, with_login
@@ -23,7 +23,7 @@ from swarmbus.releases.core.rollout.rollback import get_previous_spec, may_have_
 def with_verified_targets(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], operator: User | None) -> ReleasePlan:
     """Return a deployment's plan with a rollback target for each service whose current version is unverified."""
     has_leftovers = any(record.release.state in {ReleaseState.FAILED, ReleaseState.SUPERSEDED} for record in earlier)
-    if not has_leftovers or plan.is_rollback or plan.previous_variables is not None:
+    if not has_leftovers or plan.is_rollback or plan.is_partial:
         return plan
     history = [(record, record.unpack_plan()) for record in reversed(earlier)]
     targets = dict(plan.rollback_targets)
@@ -56,8 +56,8 @@ def _find_verified_spec(
             return spec if variables is None else with_variable_templates(spec, variables)
         if step.verb is PlanAction.LEAVE:
             continue
-        if changed := plan.previous_variables and plan.previous_variables.values:  # These changes stay stored.
-            if not all(map(is_variable_key, changed)):
+        if plan.is_partial and plan.change:  # This change stays stored.
+            if not all(isinstance(entry, Variable) for entry in plan.change.entries):
                 return None
             variables = get_app_variables(spec) if variables is None else variables
         previous = get_previous_spec(plan, step)

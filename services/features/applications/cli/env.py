@@ -41,14 +41,15 @@ from swarmbus.features.applications.workflows.build_inputs import (
     list_changed_build_inputs,
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.workloads.app_variables import Changes, is_app_process
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.stacks import check_stack_name, list_stack_services
-from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.error_collector import ErrorCollector
 from swarmbus.spec.stack.local_files import LOCAL_FILES
@@ -72,7 +73,7 @@ async def _select_app(
 
 
 async def _is_known_app(context: Context, name: str) -> bool:
-    return bool(await list_stack_services(context, name) or (await fetch_variables(context.client, name)).values)
+    return bool(await list_stack_services(context, name) or (await fetch_app(context.client, name)).entries)
 
 
 async def _warn_about_typo(context: Context, app: str) -> None:
@@ -86,7 +87,7 @@ async def _is_directory_variable(context: Context, name: str) -> bool:
     if not await _is_known_app(context, name):
         with suppress(FailedPrecondition):
             app = await find_directory_app(context, is_read_only=True)
-            return bool(app) and name in (await fetch_variables(context.client, app)).environment
+            return bool(app) and name in (await fetch_app(context.client, app)).environment
     return False
 
 
@@ -194,7 +195,7 @@ async def _apply_changes(context: Context, flags: argparse.Namespace, app: str, 
 async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
     app = await _select_app(context, flags, get_named_app(flags), is_read_only=True)
     variables, services = (
-        await fetch_variables(context.client, app),
+        await fetch_app(context.client, app),
         await list_stack_services(context, app),
     )
     values, processes = variables.environment, [each for each in services if is_app_process(each.spec)]
@@ -210,7 +211,7 @@ async def _list_variables(context: Context, flags: argparse.Namespace) -> None:
             context.output.print_line(replace_control_chars(f"# {line}"))
     if REDACTED_VALUE in values.values() or await context.get_role() is UserRole.VIEWER:
         return
-    if outdated := environment.find_outdated_processes(processes, AppVariables(values=values)):
+    if outdated := environment.find_outdated_processes(processes, values):
         names = ", ".join(each.name for each in outdated)
         context.output.print_to_stderr(f"warning: these processes have other variables until the next deploy: {names}")
     elif stale := await list_changed_build_inputs(context, app, values):
@@ -229,7 +230,7 @@ async def _print_variable(context: Context, flags: argparse.Namespace) -> None:
     app = await _select_app(context, flags, get_named_app(flags), is_read_only=True)
     if await context.get_role() is UserRole.VIEWER:
         raise PermissionDenied("viewers cannot read the values of variables")
-    if (value := (await fetch_variables(context.client, app)).environment.get(flags.name)) is None:
+    if (value := (await fetch_app(context.client, app)).environment.get(flags.name)) is None:
         await fetch_app_processes(context, app)
         raise NotFound(
             f"{format_variable_name(flags.name)} was not set with `swarmctl env set {app}`",
@@ -238,7 +239,7 @@ async def _print_variable(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_line(value if context.output.out.isatty() else SafeText(value))
 
 
-def _describe_attachments(variables: AppVariables, services: Sequence[Service]) -> Iterator[str]:
+def _describe_attachments(variables: App, services: Sequence[Service]) -> Iterator[str]:
     """Yield the origin of the variables that attachments give to services."""
     receivers: dict[str, list[str]] = {}
     applied = set()
@@ -250,7 +251,7 @@ def _describe_attachments(variables: AppVariables, services: Sequence[Service]) 
             receivers.setdefault(f"{each.noun} {each.name} ({origin}) sets {names}", []).append(service.name)
             applied.add((each.noun, each.name, each.prefix))
     yield from (f"{text} in {', '.join(sorted(names))}" for text, names in sorted(receivers.items()))
-    for request in (each for each in variables.requests if (each.noun, each.name, each.prefix) not in applied):
+    for request in (each for each in variables.attachments if (each.noun, each.name, each.prefix) not in applied):
         names = ", ".join(dict.fromkeys((f"{request.prefix}_URL", *request.templates)))
         yield f"{request.noun} {request.name} (attached by command) sets {names} from the next deployment"
 

@@ -36,8 +36,8 @@ from swarmbus.features.applications.workflows.source.setup_state import fetch_la
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.releases.records import Release, ReleaseState, find_current_release
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.stacks import list_app_processes, list_stack_services
-from swarmbus.operations.variables_record import AppVariables, fetch_variables
 
 BRANCHES: Final = ("refs/heads/main", "refs/heads/master")
 PUSH_OPTIONS: Final = (
@@ -103,9 +103,9 @@ class Push:
         if await context.get_role() is UserRole.VIEWER:
             return False
         processes = await list_app_processes(context, self.app)
-        values, specs = (await fetch_variables(context.client, self.app)).environment, [x.spec for x in processes]
+        values, specs = (await fetch_app(context.client, self.app)).environment, [x.spec for x in processes]
         return bool(
-            find_outdated_processes(processes, AppVariables(values=values))
+            find_outdated_processes(processes, values)
             or list_stale_inputs(await fetch_build_records(context, self.app, specs), specs, values)
         )
 

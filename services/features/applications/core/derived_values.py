@@ -6,14 +6,14 @@ Invariant: a variable counts as derived only while it has exactly the value that
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
 
 from swarmbus.features.applications.detection.needs.variable_names import find_host_template
-from swarmbus.kit.model.workloads.derivations import HOSTS_WITH_PORT, TEMPLATES, Derivation, read_derivations
-from swarmbus.kit.model.workloads.setting_entries import format_derived_key, parse_settings
+from swarmbus.kit.model.apps.app import App
+from swarmbus.kit.model.apps.derivations import HOSTS_WITH_PORT, TEMPLATES, Derivation
 
 _LIST_NAME: Final = re.compile(r"(?:\w+_)?(?:(?:ALLOWED|TRUSTED|SITE|DJANGO)_HOSTS|(?:TRUSTED|CSRF)_ORIGINS)")
 
@@ -26,23 +26,17 @@ def is_address_variable(name: str) -> bool:
     return name in HOSTS_WITH_PORT or is_address_list(name) or bool(find_host_template(name))
 
 
-def find_derivations(
-    entries: Mapping[str, str], unapproved: Collection[str], addresses: Iterable[Derivation]
-) -> dict[str, Derivation]:
-    """Return the derived variables among a record's entries.
+def find_derivations(app: App, addresses: Iterable[Derivation]) -> dict[str, Derivation]:
+    """Return an application's derived variables.
 
     A variable without a derivation counts if it is just one of the site's ``addresses``, because a user may have run
     the ``env set`` command that a setup plan prints, which stores none.
     """
-    settings, stored, found = parse_settings(entries), read_derivations(entries), {}
+    found = app.list_derived()
     candidates = [msgspec.structs.replace(each, template=template) for each in addresses for template in TEMPLATES]
-    for name, value in entries.items():
-        # An operator's derivation must not decide the value of a variable that an admin set.
-        if name in settings.derived and (name in unapproved or format_derived_key(name) not in unapproved):
-            if name in stored:
-                found[name] = stored[name]
-        elif is_address_variable(name) and (same := [x for x in candidates if x.render(name, ()) == value]):
-            found[name] = same[0]
+    for name, value in app.environment.items():
+        if is_address_variable(name) and (same := [each for each in candidates if each.render(name, ()) == value]):
+            found.setdefault(name, same[0])
     return found
 
 

@@ -37,8 +37,8 @@ from swarmbus.kit.model.releases.records import ReleasePlan, find_current_releas
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.text_files import is_allowed_path, reading_only_from
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import CallbackReporter, Context
-from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.releases.workflows.deploy import AS_BEFORE, create_api_deployment
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import StackFile
@@ -170,7 +170,7 @@ async def _check_stack(
     if not existing or (pusher and pusher.drops_settings):
         return
     app, current = file.name, {each.name: each.spec for each in existing}
-    stored, last = await fetch_variables(context.client, app), await _fetch_source_plan(context, app)
+    stored, last = await fetch_app(context.client, app), await _fetch_source_plan(context, app)
     lost, hints = list(list_lost_data(file, current, stored)), []
     if not last.commit_path:
         absent, committed = await asyncio.to_thread(_compare_definitions, directory, last, file)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping
 
+from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.attachments import list_attachments, without_attachments
 from swarmbus.kit.model.networking.ingress import list_hostnames
 from swarmbus.kit.model.networking.port_coverage import list_written_ports
@@ -18,14 +19,13 @@ from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import is_app_process, without_app_variables
 from swarmbus.kit.model.workloads.chosen_port import with_chosen_port
-from swarmbus.operations.variables_record import AppVariables
 from swarmbus.spec.stack.file import StackFile
 
 
-def list_lost_data(file: StackFile, current: Mapping[str, ServiceSpec], stored: AppVariables) -> Iterator[str]:
+def list_lost_data(file: StackFile, current: Mapping[str, ServiceSpec], stored: App) -> Iterator[str]:
     """Yield the volumes and databases that services would no longer have. A removed service's can move to another."""
     wanted = {each.annotations.name: each for each in file.services}
-    requested = {each.name for each in stored.requests}
+    requested = {each.name for each in stored.attachments}
     for name, old in current.items():
         if name not in wanted and name not in file.retired:
             continue
@@ -39,7 +39,7 @@ def list_lost_data(file: StackFile, current: Mapping[str, ServiceSpec], stored: 
 
 
 def list_lost_settings(
-    file: StackFile, current: Mapping[str, ServiceSpec], stored: AppVariables, committed: str
+    file: StackFile, current: Mapping[str, ServiceSpec], stored: App, committed: str
 ) -> Iterator[str]:
     """Yield the settings that would be removed or changed, without the values of variables.
 
@@ -59,7 +59,7 @@ def list_lost_settings(
                     yield f"{setting} of {name}"
 
 
-def _list_settings(spec: ServiceSpec, stored: AppVariables) -> Iterator[tuple[str, str]]:
+def _list_settings(spec: ServiceSpec, stored: App) -> Iterator[tuple[str, str]]:
     """Yield the name of each setting, and a pattern for its value in a stack file."""
     container, provided = spec.task.container, stored.environment if is_app_process(spec) else {}
     for name, _, value in (each.partition("=") for each in container.env):

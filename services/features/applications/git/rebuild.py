@@ -37,12 +37,9 @@ from swarmbus.kit.model.workloads.app_variables import PROGRAM, Changes, is_app_
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.runtime.text_files import reading_only_from
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_app, with_pending_changes
 from swarmbus.operations.context import CallbackReporter, Context, fetch_cluster_time
 from swarmbus.operations.stacks import list_app_processes, list_stack_expiries
-from swarmbus.operations.variables_record import (
-    fetch_variables,
-    with_pending_changes,
-)
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.releases.workflows.planning.planner import plan_stack
@@ -57,7 +54,7 @@ async def rebuild_app(deployment: Deployment, app: str, needed: NeedsRebuild, ch
 
     async def rebuild() -> None:
         deployment.options = options
-        old, processes = await fetch_variables(context.client, app), await list_app_processes(context, app)
+        old, processes = await fetch_app(context.client, app), await list_app_processes(context, app)
         pending = (await plan_changes(context, app, processes, old, changes))[0] if changes else None
         async with _open_source(deployment, app, needed) as checkout:
             try:
@@ -87,7 +84,7 @@ async def rebuild_after(
 
 async def _deploy_source(deployment: Deployment, app: str, needed: NeedsRebuild, checkout: Checkout | None) -> None:
     deployment.context.output.print_to_stderr(f"building {app} again, for {format_names(needed.names)}")
-    stored = await fetch_variables(deployment.context.client, app)
+    stored = await fetch_app(deployment.context.client, app)
     if stored.by_operators & stored.environment.keys():  # A local build wouldn't receive their values.
         deployment.options = replace(deployment.options, build="cluster")
     await deploy_app(deployment, checkout.directory if checkout else Path(), SetupOffer(), checkout=checkout)

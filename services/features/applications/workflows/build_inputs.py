@@ -32,9 +32,9 @@ from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.app_variables import Changes, get_app_variables
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes
-from swarmbus.operations.variables_record import fetch_variables
 
 _BUILD_STEP: Final = re.compile(r"(?m)^\s*(building( (?!on )[^:\n]+)?: |reusing |\[part of the )")
 """Matches the log of a build that ran commands, or may have."""
@@ -103,7 +103,7 @@ async def list_changed_build_inputs(context: Context, app: str, changes: Changes
     specs = [each.spec for each in await list_app_processes(context, app)]
     if not (builds := group_by_build(specs)):
         return []
-    stored = (await fetch_variables(context.client, app)).environment
+    stored = (await fetch_app(context.client, app)).environment
     new = {name: value for name, value in {**stored, **changes}.items() if value is not None}
     running = get_app_variables(next(iter(builds.values()))[0])
     stale = list_stale_inputs(await fetch_build_records(context, app, specs), specs, new, running)
@@ -129,7 +129,7 @@ async def check_promoted_inputs(
     if not group_by_build(promoted):
         return []
     records = await fetch_build_records(context, source, build)
-    own = (await fetch_variables(context.client, target)).environment
+    own = (await fetch_app(context.client, target)).environment
     names = set(list_stale_inputs(records, promoted, own))
     if unknown := [x for digest, each in group_by_build(build).items() if _is_unknown(records, digest) for x in each]:
         names.update(list_stale_inputs({}, unknown, get_app_variables(unknown[0])))
@@ -160,7 +160,7 @@ def _share_process(
 
 async def _format_deploy_command(context: Context, app: str) -> str:
     """A local build doesn't receive the variables that operators set."""
-    stored = await fetch_variables(context.client, app)
+    stored = await fetch_app(context.client, app)
     needs_cluster = stored.by_operators & stored.environment.keys() or await context.is_operator()
     return f"swarmctl deploy --name {app}{' --build cluster' if needs_cluster else ''}"
 

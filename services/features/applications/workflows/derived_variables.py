@@ -9,14 +9,14 @@ from msgspec.structs import replace
 from swarmbus.features.applications.core.derived_values import find_derivations
 from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.model import AppState, SetupItem
+from swarmbus.kit.model.apps.app import App
+from swarmbus.kit.model.apps.derivations import Derivation
 from swarmbus.kit.model.networking.ingress import list_hostnames
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, find_site
-from swarmbus.kit.model.workloads.derivations import Derivation
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import find_public_hosts
-from swarmbus.operations.variables_record import AppVariables
 
 
 def find_site_service(services: Sequence[Service]) -> Service | None:
@@ -24,9 +24,9 @@ def find_site_service(services: Sequence[Service]) -> Service | None:
     return next((each for each in services if each.spec is site), None)
 
 
-async def fetch_derivations(context: Context, site: Service | None, variables: AppVariables) -> dict[str, Derivation]:
+async def fetch_derivations(context: Context, site: Service | None, variables: App) -> dict[str, Derivation]:
     addresses = []
-    if site is not None and variables.values:
+    if site is not None and variables.variables:
         nodes, public = await context.client.nodes.list(stale=True), await find_public_hosts(context, [site.spec])
         addresses = [
             Derivation(
@@ -35,22 +35,22 @@ async def fetch_derivations(context: Context, site: Service | None, variables: A
             )
             for node in nodes
             for each in (*list_published_addresses(site, [node], public), *list_published_addresses(site, [node]))
-            if each.host and each.host not in variables.settings.domains
+            if each.host and each.host not in variables.hosts
         ]
-    return find_derivations(variables.values, variables.unapproved, dict.fromkeys(addresses))
+    return find_derivations(variables, dict.fromkeys(addresses))
 
 
 async def list_outdated_items(
-    context: Context, existing: Sequence[Service], variables: AppVariables, state: AppState
+    context: Context, existing: Sequence[Service], variables: App, state: AppState
 ) -> list[SetupItem]:
     """Return a setup item for each derived variable that lacks the address of this deployment."""
     items = []
     derivations = await fetch_derivations(context, find_site_service(existing), variables) if state.url else {}
     for name, old in derivations.items():
         new = old.move_to(state.url, is_named=state.has_named_host)
-        if (value := new.render(name, state.domains)) != variables.values[name]:
+        if (value := new.render(name, state.domains)) != variables.environment[name]:
             has_port = state.chosen_port and f":{state.chosen_port}" in value
             values = {name: value, **({PUBLISHED_PORT: str(state.chosen_port)} if has_port else {})}
             reason = "it has an earlier address of the site"
-            items.append(SetupItem(name, reason, values=values, entries=new.to_entry(name), fixes=(Fixable.HOST,)))
+            items.append(SetupItem(name, reason, values=values, derivation=new, fixes=(Fixable.HOST,)))
     return items

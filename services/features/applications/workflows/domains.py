@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import reduce
 
+from msgspec.structs import replace
+
 from swarmbus.features.applications.core.derived_values import is_address_list, is_address_variable, lists_host
 from swarmbus.features.applications.core.domain_names import parse_domain
 from swarmbus.features.applications.core.setup.model import format_env_command
@@ -20,6 +22,7 @@ from swarmbus.features.applications.workflows.checks.allowed_hosts import append
 from swarmbus.features.applications.workflows.derived_variables import fetch_derivations, find_site_service
 from swarmbus.features.applications.workflows.settings import change_settings
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
+from swarmbus.kit.model.apps.app import App, AppChange, Maintenance, Trust, Variable
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT
 from swarmbus.kit.model.networking.ingress import ANY, get_acme_hosts_by_secret, get_routed_hostnames
 from swarmbus.kit.model.networking.served_ports import list_served_ports
@@ -28,11 +31,9 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_domains import PROXY_LABEL, is_in_maintenance, with_domains, without_domains
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
-from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, build_domain_changes, describe_routing_entry
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes
-from swarmbus.operations.variables_record import AppVariables, fetch_variables, store_changes
 from swarmbus.releases.workflows.deploying.deployment import Deployment, in_turn
 
 
@@ -75,7 +76,7 @@ async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str], *,
 async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str], *, will_rebuild: bool = False) -> bool:
     context, hosts = deployment.context, list(dict.fromkeys(map(parse_domain, hosts)))
     site, variables = await fetch_site(context, app), await _fetch_for_change(context, app)
-    declared, stored = _list_hosts(without_domains(site.spec)), variables.settings.domains
+    declared, stored = _list_hosts(without_domains(site.spec)), variables.hosts
     for host in hosts:
         reason = f"the stack file of {app} sets {host}: remove it from the port's options, and deploy again"
         if host not in stored and host in declared:
@@ -92,9 +93,8 @@ async def remove_unserved_domains(context: Context, app: str, hosts: Sequence[st
     if find_site_service(await list_app_processes(context, app)):
         return False
     variables = await _fetch_for_change(context, app)
-    if is_stored := {*hosts} <= {*variables.settings.domains}:
-        changes = build_domain_changes(variables.values, remove=hosts)
-        await store_changes(context.client, app, VariableChanges(values=changes))
+    if is_stored := {*hosts} <= {*variables.hosts}:
+        await store_app_change(context.client, app, AppChange(remove=variables.build_domains(hosts)))
     return is_stored
 
 
@@ -104,7 +104,8 @@ async def set_maintenance(deployment: Deployment, app: str, on: bool) -> bool:
     site = await fetch_site(deployment.context, app)
     await _fetch_for_change(deployment.context, app)
     source = f"app maintenance {'on' if on else 'off'}"
-    is_changed = await change_settings(deployment, app, source, {MAINTENANCE_KEY: "" if on else None})
+    change = AppChange(put=(Maintenance(),)) if on else AppChange(remove=(Maintenance(),))
+    is_changed = await change_settings(deployment, app, source, change)
     if not on and is_in_maintenance(without_domains(site.spec)):
         raise FailedPrecondition(
             f"{app} is still in maintenance mode, because {site.name} has that port option",
@@ -113,10 +114,10 @@ async def set_maintenance(deployment: Deployment, app: str, on: bool) -> bool:
     return is_changed
 
 
-async def _fetch_for_change(context: Context, app: str) -> AppVariables:
+async def _fetch_for_change(context: Context, app: str) -> App:
     if await context.get_role() is UserRole.VIEWER:
         raise PermissionDenied(f"a viewer cannot change {app}: ask an operator of its stack")
-    return await fetch_variables(context.client, app)
+    return await fetch_app(context.client, app)
 
 
 def _list_hosts(spec: ServiceSpec) -> set[str]:
@@ -144,24 +145,26 @@ async def _change_domains(
     deployment: Deployment,
     app: str,
     site: Service,
-    variables: AppVariables,
+    variables: App,
     *,
     add: Sequence[str] = (),
     remove: Sequence[str] = (),
     will_rebuild: bool,
 ) -> bool:
     context, note = deployment.context, deployment.context.output.print_to_stderr
-    changes = build_domain_changes(variables.values, add=add, remove=remove)
-    has_unapproved_domain = any(map(describe_routing_entry, variables.unapproved - {*changes, MAINTENANCE_KEY}))
-    domains = [each for each in dict.fromkeys((*variables.settings.domains, *add)) if each not in remove]
-    derivations, values, unapproved = await fetch_derivations(context, site, variables), {}, list[str]()
+    change = AppChange(put=variables.build_domains(add), remove=variables.build_domains(remove))
+    changed = variables.apply(change)
+    domains, is_approved = changed.hosts, all(domain.is_approved for domain in changed.domains)
+    derivations, values = await fetch_derivations(context, site, variables), {}
     for name, derivation in derivations.items():
-        if (value := derivation.render(name, domains)) != variables.values[name]:
-            values[name], entries = value, {name: value, **derivation.to_entry(name)}
-            changes |= entries
-            unapproved += entries if has_unapproved_domain or name in variables.unapproved else ()
+        if (value := derivation.render(name, domains)) != variables.environment[name]:
+            values[name] = value
+            trust = Trust.APPROVED if is_approved and name not in variables.unapproved else Trust.OPERATOR
+            change = replace(
+                change, put=(*change.put, Variable(name=name, value=value, derivation=derivation, trust=trust))
+            )
     derived = {
-        name: values.get(name, variables.values[name]) for name in derivations
+        name: values.get(name, variables.environment[name]) for name in derivations
     }  # An earlier rebuild may have failed.
     if derived and not will_rebuild and (stale := await list_changed_build_inputs(context, app, derived)):
         raise NeedsRebuild(
@@ -171,7 +174,7 @@ async def _change_domains(
             names=stale,
         )
     source = f"app domain {'add' if add else 'rm'} {' '.join((*add, *remove))}"
-    is_changed = await change_settings(deployment, app, source, changes, unapproved=unapproved)
+    is_changed = await change_settings(deployment, app, source, change)
     if deployment.failures:
         if add and (spaced := {x: value.replace(",", " ") for x, value in values.items() if is_address_list(x)}):
             note(f"  hint: if {app} separates hosts with spaces, first run `{format_env_command(app, spaced)}`")

@@ -5,21 +5,21 @@ Invariant: a command that is rejected stores nothing.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
 from swarmbus.features.applications.core.declared_paths import parse_paths
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.build_inputs import check_build_inputs
-from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
+from swarmbus.kit.errors import Conflict, FailedPrecondition
+from swarmbus.kit.model.apps.app import App, AppChange
+from swarmbus.kit.model.apps.rendering import render_variables
+from swarmbus.kit.model.apps.validation import check_count, check_entries, check_variable_name
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.problems import format_variable_name
 from swarmbus.kit.model.releases.records import ReleaseState, ReleaseStep, find_current_release
 from swarmbus.kit.model.security.app_sharing import names_loopback_server
 from swarmbus.kit.model.storage.app_directories import PATH_VARIABLES, PERSISTENT_PATHS
-from swarmbus.kit.model.validation.list_limits import LONG_LISTS
 from swarmbus.kit.model.workloads.app_variables import (
     DISABLE_FROZEN_LOCKFILE,
     FIXED_PORT,
@@ -30,21 +30,15 @@ from swarmbus.kit.model.workloads.app_variables import (
     PYTHON_VERSION,
     RELEASE_COMMAND,
     Changes,
-    VariableChanges,
     is_app_process,
+    with_app_variables,
 )
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_app_processes, list_stack_services
-from swarmbus.operations.variables_record import (
-    AppVariables,
-    add_variables,
-    apply_changes,
-    fetch_variables,
-    store_changes,
-)
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.deploying.variable_changes import (
     Planned,
@@ -54,9 +48,6 @@ from swarmbus.releases.workflows.deploying.variable_changes import (
     release_changes,
 )
 
-VARIABLE_BYTES_MAX: Final = (128 << 10) - 1
-"""The size limit of ``NAME=value``. Linux can't start a process with a larger variable."""
-_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_.:-]*")
 _BUILD_VARIABLES: Final = frozenset(
     {
         PYTHON_VERSION,
@@ -73,9 +64,7 @@ _DEPLOY_VARIABLES: Final = frozenset({PERSISTENT_PATHS, RELEASE_COMMAND})
 _NEEDS_BUILD: Final = "the variables take effect at the next `swarmctl deploy`, because they need a new build"
 
 
-async def change_variables(
-    deployment: Deployment, app: str, changes: Changes, *, expected: AppVariables | None = None
-) -> bool:
+async def change_variables(deployment: Deployment, app: str, changes: Changes, *, expected: App | None = None) -> bool:
     """Store the changes, and update the processes. Return False if the application has none that run.
 
     Processes that fail are recorded in ``deployment.failures``. With ``expected``, raises Conflict and stores nothing
@@ -85,27 +74,27 @@ async def change_variables(
     return await deployment.take_turn(app, partial(_change_variables, deployment, app, changes, expected))
 
 
-async def _change_variables(deployment: Deployment, app: str, changes: Changes, expected: AppVariables | None) -> bool:
+async def _change_variables(deployment: Deployment, app: str, changes: Changes, expected: App | None) -> bool:
     context, note = deployment.context, deployment.context.output.print_to_stderr
     context.output.on_interrupt = "interrupted: no service was changed"
     await check_build_inputs(context, app, changes)
     processes = await list_app_processes(context, app)
     if not processes:
         await _check_name_is_app(context, app)
-    old = await fetch_variables(context.client, app)
+    old = await fetch_app(context.client, app)
     if expected is not None and old != expected:
         raise make_outdated_error(app)
     stored, planned = await plan_changes(context, app, processes, old, changes)
     _report_changes(context, app, old, changes)
     if processes and not _is_deferred(context, changes, processes) and await can_release(context, app, planned):
-        await release_changes(deployment, app, _format_source(changes), old, stored, planned)
+        await release_changes(deployment, app, _format_source(changes), stored, planned)
         return True
     current = find_current_release(await context.client.releases.list(app))
     if processes and current is not None and current.state is ReleaseState.SUCCEEDED:
         # With a release, a rollback undoes these changes instead of code that works.
-        await release_changes(deployment, app, _format_source(changes), old, stored, ())
+        await release_changes(deployment, app, _format_source(changes), stored, ())
     else:
-        await store_changes(context.client, app, stored)
+        await store_app_change(context.client, app, stored)
     if not processes:
         note(f"{app} is not deployed yet; its first deployment will use these variables")
     return False
@@ -114,31 +103,23 @@ async def _change_variables(deployment: Deployment, app: str, changes: Changes, 
 async def stage_changes(context: Context, app: str, changes: Changes) -> None:
     """Store changes without updating a process."""
     check_variables(changes)
-    old = await fetch_variables(context.client, app)
+    old = await fetch_app(context.client, app)
     stored, _ = await plan_changes(context, app, await list_app_processes(context, app), old, changes)
-    await store_changes(context.client, app, stored)
+    await store_app_change(context.client, app, stored)
 
 
 async def plan_changes(
-    context: Context, app: str, processes: Sequence[Service], old: AppVariables, changes: Changes
-) -> tuple[VariableChanges, Planned]:
+    context: Context, app: str, processes: Sequence[Service], old: App, changes: Changes
+) -> tuple[AppChange, Planned]:
     """Return what to store, and the processes' new specs. Raises the error with which those would be rejected."""
-    stored = VariableChanges(values=dict(changes), unapproved=() if await context.is_admin() else tuple(changes))
-    new = apply_changes(old, stored)
-    _check_count(old, new)
+    stored = AppChange.of_variables(changes).made_by(is_admin=await context.is_admin())
+    new = old.apply(stored)
+    check_count(old, new)
     admin_only = await fetch_admin_only(context, [process.spec for process in processes])
-    planned = [(process, add_variables(process.spec, new, admin_only)) for process in processes]
+    planned = [(process, render_variables(process.spec, new, admin_only)) for process in processes]
     if processes:
         await check_planned(context, app, planned)
     return stored, planned
-
-
-def _check_count(old: AppVariables, new: AppVariables) -> None:
-    """Raise InvalidArgument for variables that every later deployment would be rejected for."""
-    if len(new.environment) > max(LONG_LISTS["env"], len(old.environment)):
-        raise InvalidArgument.at(
-            "variables", f"must have at most {LONG_LISTS['env']} values", str(len(new.environment))
-        )
 
 
 def _is_deferred(context: Context, changes: Changes, processes: Sequence[Service]) -> bool:
@@ -167,13 +148,13 @@ def make_outdated_error(app: str) -> Conflict:
 
 
 async def predict_steps(
-    context: Context, app: str, processes: Sequence[Service], changes: Changes, new: AppVariables
+    context: Context, app: str, processes: Sequence[Service], changes: Changes, new: App
 ) -> tuple[ReleaseStep, ...]:
     """Return the steps of the release that ``change_variables`` would start. ``new`` has the changed variables."""
     if _needs_build(changes, processes):
         context.output.print_to_stderr(_NEEDS_BUILD)
         return ()
-    planned = [(process, add_variables(process.spec, new)) for process in processes]
+    planned = [(process, render_variables(process.spec, new)) for process in processes]
     return () if changes.keys() <= _DEPLOY_VARIABLES else await predict_release(context, app, planned)
 
 
@@ -196,26 +177,19 @@ def _needs_build(changes: Changes, processes: Sequence[Service]) -> bool:
 
 def check_variables(changes: Changes) -> None:
     """Raise InvalidArgument if a process can't receive one of the variables. The error never includes a value."""
+    check_entries(AppChange.of_variables(changes))
     for name, value in changes.items():
-        if not _NAME.fullmatch(name):
-            hint = "use letters, digits, and _, and start with a letter or _"
-            raise InvalidArgument.at("NAME", "is not a valid variable name", repr(format_variable_name(name)), hint)
-        if value is None:
-            continue
-        if "\0" in value or any("\ud800" <= each <= "\udfff" for each in value):
-            raise InvalidArgument.at(name, "must be UTF-8 text without null bytes", hint="encode it with base64")
-        if len(f"{name}={value}".encode()) > VARIABLE_BYTES_MAX:
-            raise InvalidArgument.at(name, f"must be at most {VARIABLE_BYTES_MAX} bytes", hint="use a secret instead")
-        if name in PATH_VARIABLES:
+        check_variable_name(name)
+        if name in PATH_VARIABLES and value is not None:
             parse_paths(name, value.split(","))
 
 
-def find_outdated_processes(processes: Sequence[Service], variables: AppVariables) -> list[Service]:
+def find_outdated_processes(processes: Sequence[Service], variables: Mapping[str, str]) -> list[Service]:
     """Return the processes whose specs don't have these variables. A one-time job receives them before it runs again."""
     return [
         each
         for each in processes
-        if not is_unscheduled_job(each.spec) and add_variables(each.spec, variables) != each.spec
+        if not is_unscheduled_job(each.spec) and with_app_variables(each.spec, variables) != each.spec
     ]
 
 
@@ -238,11 +212,12 @@ async def _check_name_is_app(context: Context, app: str) -> None:
         )
 
 
-def _report_changes(context: Context, app: str, old: AppVariables, changes: Changes) -> None:
+def _report_changes(context: Context, app: str, old: App, changes: Changes) -> None:
+    stored = old.environment
     for name, value in changes.items():
-        if value is None and name not in old.values:
+        if value is None and name not in stored:
             context.output.print_to_stderr(f"warning: {name} was not set with `swarmctl env set {app}`")
-        elif value == old.values.get(name):
+        elif value == stored.get(name):
             context.output.print_to_stderr(f"{name} already has this value")
         else:
             context.output.print_to_stderr(f"{'unsetting' if value is None else 'setting'} {name}")

@@ -15,6 +15,7 @@ from swarmbus.features.applications.core.one_off_command import build_one_off_co
 from swarmbus.features.applications.detection.procfile import WEB
 from swarmbus.kit.errors import NotFound, PermissionDenied
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model.apps.rendering import render_variables
 from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.one_off_spec import build_one_off_spec
@@ -27,11 +28,11 @@ from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.one_off_tasks import open_one_off_task
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.operations.variables_record import add_variables, fetch_variables
 
 
 @asynccontextmanager
@@ -46,9 +47,9 @@ async def open_one_off_command(
             f"service {source.name} has host access: ask an admin to run {format_share_command(app)}"
         )
     if is_app_process(source.spec):
-        variables = await fetch_variables(client, app)
+        variables = await fetch_app(client, app)
         admin_only = await fetch_admin_only(context, [source.spec]) if variables.unapproved else HOST_ACCESS_ONLY
-        spec = add_variables(source.spec, variables, admin_only)
+        spec = render_variables(source.spec, variables, admin_only)
         source = replace(source, spec=spec)
     context.output.on_interrupt = "interrupted: the command was not started"
     async with open_one_off_task(context, await plan_one_off_task(context, app, source)) as task_id:

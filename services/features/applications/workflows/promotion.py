@@ -22,10 +22,10 @@ from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND,
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import copy_image_to_stack
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.releases.workflows.deploying.build_release import release_build
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.stack.build_history import save_builds
@@ -144,7 +144,7 @@ def _build_source_error(app: str, reason: str) -> FailedPrecondition:
 async def _runs_release_variable(context: Context, app: str, processes: Processes) -> bool:
     if RELEASE not in processes:
         return False
-    command = (await fetch_variables(context.client, app)).environment.get(RELEASE_COMMAND, "").strip()
+    command = (await fetch_app(context.client, app)).environment.get(RELEASE_COMMAND, "").strip()
     container = processes[RELEASE].task.container
     return bool(command) and any(each.strip().endswith(command) for each in get_argv(container)[-1:])
 

@@ -8,15 +8,14 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from swarmbus.kit.errors import FailedPrecondition, NotFound
+from swarmbus.kit.model.apps.app import AppChange, Domain
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import ReleasePlan, find_current_release
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas, with_replica_range
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE, record_declared_size, with_declared_size
-from swarmbus.kit.model.workloads.setting_entries import parse_settings
-from swarmbus.operations import variables_record
-from swarmbus.operations.app_processes import apply_record_changes, list_lasting_processes
+from swarmbus.operations.app_processes import list_lasting_processes, render_change
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import AUTO, ServiceSize, list_spec_notices, with_forced_update
 from swarmbus.releases.workflows.deploying.deployment import Deployment, in_turn
@@ -24,28 +23,22 @@ from swarmbus.releases.workflows.deploying.process_changes import plan_process_c
 
 
 @in_turn
-async def change_settings(
-    deployment: Deployment, app: str, source: str, changes: Changes, *, unapproved: Collection[str] = ()
-) -> bool:
-    """Release changes to the entries of the variables record. Return False if they change no process.
+async def change_settings(deployment: Deployment, app: str, source: str, change: AppChange) -> bool:
+    """Release a change to an application. Return False if it changes no process.
 
-    ``source`` names the command in the release history. A change that the cluster rejects isn't stored. The
-    entries in ``unapproved`` are derived from an operator's values, so they stay unapproved even for an admin.
+    ``source`` names the command in the release history. A change that the cluster rejects isn't stored.
     """
     context = deployment.context
-    is_admin = await context.is_admin()
+    change = change.made_by(is_admin=await context.is_admin())
     processes = await list_lasting_processes(context, app)
-    old = await variables_record.fetch_variables(context.client, app)
-    stored = VariableChanges(values=dict(changes), unapproved=tuple(unapproved if is_admin else changes))
-    specs = await apply_record_changes(context, [each.spec for each in processes], old, stored)
-    added = parse_settings({key: value for key, value in changes.items() if value is not None}).domains
+    old = await fetch_app(context.client, app)
+    specs = await render_change(context, [each.spec for each in processes], old, change)
+    added = [entry.host for entry in change.put if isinstance(entry, Domain)]
     plan = await plan_process_changes(context, app, processes, specs, chosen_domains=added)
-    if not (plan.steps or (processes and any(old.values.get(key) != value for key, value in changes.items()))):
-        await variables_record.store_changes(context.client, app, stored)
+    if not (plan.steps or (processes and old.list_differences(old.apply(change)))):
+        await store_app_change(context.client, app, change)
         return False
-    previous = variables_record.invert_changes(old, changes, is_admin=is_admin)
-    release = ReleasePlan(stack=app, source=source, variables=stored, previous_variables=previous)
-    await release_process_changes(deployment, plan, release)
+    await release_process_changes(deployment, plan, ReleasePlan(stack=app, source=source, change=change))
     return bool(plan.steps)
 
 

@@ -32,11 +32,11 @@ from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.kit.state.state import StoreState
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_stored_spec, find_confinement_conflicts
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import copy_image_to_stack
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services
-from swarmbus.operations.variables_record import fetch_variables
 from swarmbus.releases.workflows.deploying.deployment import Deployment, in_turn
 from swarmbus.releases.workflows.deploying.sharing import release_sharing
 from swarmbus.releases.workflows.planning.providers import StackState, restore_attachments
@@ -127,7 +127,7 @@ async def _plan_specs(
     problems = (*find_confinement_conflicts(spec) for spec in confined.values())
     _reject_obstacles(app, [f"{x.path} {x.reason}" + (x.value and f": {x.value}") for x in problems])
     check_nodes_can_confine(StackFile(name=app, services=tuple(confined.values())), state.nodes.values())
-    stack = StackState(app, {x.name: x.spec for x in services}, await fetch_variables(context.client, app))
+    stack = StackState(app, {x.name: x.spec for x in services}, await fetch_app(context.client, app))
     attached = await restore_attachments(context, [*(current | confined).values()], stack)
     return current | {key: spec for key, spec in zip(current, attached, strict=True) if key in confined}
 

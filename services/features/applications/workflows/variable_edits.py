@@ -18,17 +18,19 @@ from swarmbus.client.client import Client
 from swarmbus.features.applications.workflows import environment
 from swarmbus.features.applications.workflows.build_inputs import check_build_inputs
 from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.model.apps.app import App, AppChange
+from swarmbus.kit.model.apps.rendering import render_variables
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.app_variables import Changes, VariableChanges, is_app_process
+from swarmbus.kit.model.workloads.app_variables import Changes, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.operations.variables_record import AppVariables, add_variables, apply_changes, fetch_variables
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.deploying.turns import find_blocking_release
 
@@ -66,21 +68,23 @@ class Preview(Value, frozen=True, kw_only=True):
     notes: tuple[str, ...]
 
 
-def compute_version(value: AppVariables | Preview) -> str:
+def compute_version(value: App | Preview) -> str:
     return hashlib.sha256(msgspec.json.encode(value, order="sorted")).hexdigest()
 
 
 async def list_variables(context: Context, app: str) -> VariableList:
     services = await list_stack_services(context, app)
     processes = _select_processes(app, services)
-    stored, can_read = await fetch_variables(context.client, app), await context.get_role() is not UserRole.VIEWER
+    stored, can_read = await fetch_app(context.client, app), await context.get_role() is not UserRole.VIEWER
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
     is_guarded = can_read and any(admin_only.describe(each.spec) for each in processes)
     variables = tuple(
-        Variable(name=name, value=value if can_read else None, needs_approval=is_guarded and name in stored.unapproved)
-        for name, value in sorted(stored.environment.items())
+        Variable(
+            name=each.name, value=each.value if can_read else None, needs_approval=is_guarded and not each.is_approved
+        )
+        for each in stored.variables
     )
-    outdated = environment.find_outdated_processes(processes if can_read else (), AppVariables(values=stored.values))
+    outdated = environment.find_outdated_processes(processes if can_read else (), stored.environment)
     return VariableList(
         version=compute_version(stored),
         variables=variables,
@@ -95,16 +99,16 @@ def _select_processes(app: str, services: Sequence[Service]) -> list[Service]:
     return processes
 
 
-def _list_attached(stored: AppVariables, processes: Sequence[Service]) -> tuple[AttachedVariable, ...]:
+def _list_attached(stored: App, processes: Sequence[Service]) -> tuple[AttachedVariable, ...]:
     applied = [*list_attachments(process.spec) for process in processes]
     keys, names = {(x.noun, x.name, x.prefix) for x in applied}, {each.name for each in processes}
-    pending = (x for x in stored.requests if (x.noun, x.name, x.prefix) not in keys and x.service in {"", *names})
+    pending = (x for x in stored.attachments if (x.noun, x.name, x.prefix) not in keys and x.service in {"", *names})
     found = {(name, f"{x.noun} {x.name}", False) for x in applied for name in x.variables}
     found |= {(name, f"{x.noun} {x.name}", True) for x in pending for name in (f"{x.prefix}_URL", *x.templates)}
     return tuple(AttachedVariable(name=name, origin=origin, is_pending=waits) for name, origin, waits in sorted(found))
 
 
-async def preview_edits(client: Client, app: str, version: str, changes: Changes) -> tuple[AppVariables, Preview]:
+async def preview_edits(client: Client, app: str, version: str, changes: Changes) -> tuple[App, Preview]:
     """Return the stored variables, and the effects of edits. Raises Conflict unless the variables have this version."""
     notes: list[str] = []
     context = Context(client, CallbackReporter(lambda event: notes.append(event.message)))
@@ -114,13 +118,12 @@ async def preview_edits(client: Client, app: str, version: str, changes: Changes
         raise InvalidArgument.at("changes", "must not be empty")
     environment.check_variables(changes)
     processes = _select_processes(app, await list_stack_services(context, app))
-    if compute_version(old := await fetch_variables(client, app)) != version:
+    if compute_version(old := await fetch_app(client, app)) != version:
         raise environment.make_outdated_error(app)
-    unapproved = () if role is UserRole.ADMIN else tuple(changes)
-    new = apply_changes(old, VariableChanges(values=dict(changes), unapproved=unapproved))
+    new = old.apply(AppChange.of_variables(changes).made_by(is_admin=role is UserRole.ADMIN))
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
     for process in processes:
-        add_variables(process.spec, new, admin_only)
+        render_variables(process.spec, new, admin_only)
     await check_build_inputs(context, app, changes)
     steps = await environment.predict_steps(context, app, processes, changes, new)
     replaced = (each for each in _list_attached(old, processes) if changes.get(each.name) is not None)

@@ -24,13 +24,8 @@ from swarmbus.features.databases.core.specs import build_attachment
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
-from swarmbus.kit.model.attachments import (
-    ATTACHMENTS,
-    Attachment,
-    AttachmentRequest,
-    list_attachments,
-    without_attachments,
-)
+from swarmbus.kit.model.apps.app import AttachmentRequest
+from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment, list_attachments, without_attachments
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.networking.network_drivers import OVERLAY_REQUIREMENTS
 from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
@@ -60,8 +55,6 @@ class StackAttachments(NamedTuple):
     catalog: Catalog
     current: Mapping[str, ServiceSpec]
     requests: Sequence[AttachmentRequest]
-    unapproved: Collection[str]
-    """The keys of the requests' entries that a user other than an admin or the current one may have stored."""
     privileges: Privileges
 
     def attach(self, specs: Sequence[ServiceSpec], declared: Mapping[str, Iterable[Attachment]]) -> list[ServiceSpec]:
@@ -105,7 +98,7 @@ class StackAttachments(NamedTuple):
 
     def _check_request(self, request: AttachmentRequest, spec: ServiceSpec) -> None:
         database = self.catalog.databases.get(request.name)
-        if request.key not in self.unapproved or database is None:
+        if request.is_approved or database is None:
             return
         secret = build_attachment(database, request.prefix, is_on_network=False).secret
         holders = {
@@ -139,7 +132,7 @@ class StackAttachments(NamedTuple):
         unapproved = [
             f"{variable}={text}"
             for variable, text in request.templates.items()
-            if request.format_key(variable) in self.unapproved and approved.get(variable) != text
+            if not request.is_template_approved(variable) and approved.get(variable) != text
         ]
         if privilege and unapproved:
             check_templates(request.templates)  # The error must not print control characters.

@@ -22,7 +22,7 @@ from swarmbus.features.databases.workflows.changes import Change, store_change, 
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks
 from swarmbus.features.databases.workflows.stack_plan import list_written_objects
 from swarmbus.kit.errors import Conflict, InvalidArgument
-from swarmbus.kit.model.attachments import AttachmentRequest
+from swarmbus.kit.model.apps.app import AttachmentRequest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.operations.context import Context
@@ -93,7 +93,7 @@ async def list_databases(context: Context, file: StackFile, stack: StackState) -
 async def plan_databases(
     context: Context, file: StackFile, stack: StackState, wanted: Sequence[DatabaseSetup], taken_ports: Collection[int]
 ) -> DatabaseSetupPlan:
-    catalog, steps, entries = await fetch_catalog(context), list[tuple[Database, bool]](), dict[str, str | None]()
+    catalog, steps, requests = await fetch_catalog(context), list[tuple[Database, bool]](), []
     prefixes = {each.prefix for each in await list_databases(context, file, stack)}
     ports = {*taken_ports, *(port.published_port for each in file.services for port in each.endpoint.ports)}
     for name, need, prefix in wanted:
@@ -117,7 +117,7 @@ async def plan_databases(
         chosen = prefix or choose_prefix(database.engine, name.removeprefix(f"{file.name}_"), prefixes)
         prefixes.add(chosen)
         request = AttachmentRequest(noun=NOUN, name=name, prefix=chosen, templates=dict(need.variables))
-        entries |= request.build_changes(stack.variables.values)
+        requests.append(request.extend(stack.variables.attachments))
         planned = catalog._replace(databases={name: database})
         for spec in filter(is_app_process, file.services):  # Raises an error if the process can't reach the database.
             attaching.set_attachments(spec, [attaching.to_link(request)], planned, None)
@@ -127,7 +127,7 @@ async def plan_databases(
     return DatabaseSetupPlan(
         objects=tuple(*list_written_objects(each, catalog, locks, is_new=True) for each in new),
         volumes=tuple(get_volume_reference_names(each)[1] for each in volumes),
-        entries=entries,
+        requests=tuple(requests),
         create=partial(_create_databases, context, steps),
     )
 

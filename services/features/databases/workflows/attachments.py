@@ -1,12 +1,12 @@
 """Attaches a database to an application, a stack, or one service, and detaches it.
 
-For a stack, the request is stored among the application's variables, and applied as a release. Every later deployment
+For a stack, the request is stored in the application's record, and applied as a release. Every later deployment
 and rollback applies it again. A service outside any stack is only updated, and its label is the only record.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -19,23 +19,19 @@ from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.attachments import Attachment, AttachmentRequest, parse_requests
+from swarmbus.kit.model.apps.app import App, AppChange, AttachmentRequest
+from swarmbus.kit.model.apps.rendering import render_variables
+from swarmbus.kit.model.attachments import Attachment
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import SHARED_LABEL, get_allowed_stack_patterns, matches_any_stack
-from swarmbus.kit.model.workloads.app_variables import VariableChanges, is_app_process
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import check_stack_name, list_stack_expiries, list_stack_services
-from swarmbus.operations.variables_record import (
-    AppVariables,
-    add_variables,
-    apply_changes,
-    fetch_variables,
-    update_variables,
-)
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.deploying.variable_changes import can_release, check_planned, release_changes
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
@@ -110,14 +106,14 @@ async def attach_database(
     services = await list_stack_services(context, target.stack)
     covered = [each.spec for each in services if target.service in {"", each.name}]
 
-    def find_changes(old: AppVariables) -> dict[str, str | None]:
+    def find_changes(old: App) -> AppChange:
         others = [x for x in select_requests(old) if not (x.service and target.service) or x.service == target.service]
         links = [*(*list_attached_databases(spec) for spec in covered), *map(attaching.to_link, others)]
         chosen = _choose_prefix(database, prefix, links, target.stack)
         request = AttachmentRequest(noun=NOUN, name=name, prefix=chosen, service=target.service, templates=templates)
-        earlier = next((each.templates for each in others if each.key == request.key), None)
-        check_templates((earlier or {}) | templates)
-        return request.build_changes(old.values)
+        request = request.extend(others)
+        check_templates(request.templates)
+        return AppChange(put=(request,))
 
     return await _change_requests(context, target.stack, f"db attach {name}", find_changes, deployment)
 
@@ -137,7 +133,7 @@ async def detach_database(context: Context, name: str, app: str, *, deployment: 
     services = [x for x in await list_stack_services(context, target.stack) if target.service in {"", x.name}]
     links = [link for each in services for link in list_attached_databases(each.spec) if link.name == name]
 
-    def find_changes(old: AppVariables) -> dict[str, str | None]:
+    def find_changes(old: App) -> AppChange:
         requests = [each for each in select_requests(old) if each.name == name]
         if target.service and links and any(not each.service for each in requests):
             raise FailedPrecondition(f"database {name} is attached to all of {target.stack}: detach it from that stack")
@@ -149,7 +145,7 @@ async def detach_database(context: Context, name: str, app: str, *, deployment: 
                     f"the stack file attaches {name} to {app}: remove it from depends_on, and deploy"
                 )
             raise NotFound(f"database {name} is not attached to {app}")
-        return {key: None for each in removed for key in each.entries}
+        return AppChange(remove=tuple(removed))
 
     is_released = await _change_requests(context, target.stack, f"db detach {name}", find_changes, deployment)
     if any(each.is_declared for each in links):
@@ -182,8 +178,8 @@ async def fetch_catalog(context: Context) -> Catalog:
     )
 
 
-def select_requests(variables: AppVariables) -> list[AttachmentRequest]:
-    return [each for each in variables.requests if each.noun == NOUN]
+def select_requests(variables: App) -> list[AttachmentRequest]:
+    return [each for each in variables.attachments if each.noun == NOUN]
 
 
 def check_running(database: Database) -> None:
@@ -203,7 +199,7 @@ async def _change_requests(
     context: Context,
     stack: str,
     source: str,
-    find_changes: Callable[[AppVariables], Mapping[str, str | None]],
+    find_changes: Callable[[App], AppChange],
     deployment: Deployment | None,
 ) -> bool:
     """Release the changes to a stack's requests. Return False if they wait for a deployment."""
@@ -216,24 +212,18 @@ async def _change_requests(
 
 
 async def _release_requests(
-    deployment: Deployment, stack: str, source: str, find_changes: Callable[[AppVariables], Mapping[str, str | None]]
+    deployment: Deployment, stack: str, source: str, find_changes: Callable[[App], AppChange]
 ) -> bool:
     context = deployment.context
     note, is_admin = context.output.print_to_stderr, await context.is_admin()
-    before = await fetch_variables(context.client, stack)
-    changes = find_changes(before)
-    stored = VariableChanges(values=dict(changes), unapproved=() if is_admin else tuple(changes))
-    after = apply_changes(before, stored)
-    planned = await _plan_specs(context, stack, after, changes)
-    added = parse_requests({key: value for key, value in changes.items() if value is not None})
+    before = await fetch_app(context.client, stack)
+    change = find_changes(before)
+    after = before.apply(change)  # The leader checks this user's own request when the services change.
+    planned = await _plan_specs(context, stack, after)
+    added = [entry for entry in change.put if isinstance(entry, AttachmentRequest)]
     for request in added:
         await _check_new_request(context, stack, request, planned, is_admin=is_admin)
     await check_planned(context, stack, planned)
-
-    def change(old: AppVariables) -> AppVariables:
-        if old.requests != before.requests:
-            raise FailedPrecondition(f"another command has changed the attachments of {stack}: try again")
-        return apply_changes(old, stored)
 
     for service, spec in planned:
         for line in attaching.describe_effects(spec, service.spec, after.environment):
@@ -247,9 +237,9 @@ async def _release_requests(
             else "no service changes"
         )
     if not (planned and await can_release(context, stack, planned)):
-        await update_variables(context.client, stack, change, is_admin=is_admin)
+        await store_app_change(context.client, stack, change, before.revision)
         return False
-    await release_changes(deployment, stack, source, before, stored, planned)
+    await release_changes(deployment, stack, source, change, planned)
     unaware = [each.service for each in deployment.status.settings if each.ignores_database]
     if unaware and not deployment.failures and any(each.prefix == "DATABASE" for each in added):
         # The attachment stays, because the code that reads the variable can't be deployed without it.
@@ -283,23 +273,18 @@ async def _check_new_request(
         )
 
 
-async def _plan_specs(
-    context: Context, stack: str, variables: AppVariables, own_keys: Collection[str]
-) -> list[tuple[Service, ServiceSpec]]:
+async def _plan_specs(context: Context, stack: str, variables: App) -> list[tuple[Service, ServiceSpec]]:
     """Return the services that have or get an attachment by command, each with its new spec."""
     services = await list_stack_services(context, stack)
     current = {each.name: each.spec for each in services}
     admin_only = await fetch_admin_only(context, current.values())
-    unapproved = variables.unapproved.difference(own_keys)
-    inputs = StackAttachments(
-        stack, await fetch_catalog(context), current, select_requests(variables), unapproved, admin_only
-    )
+    inputs = StackAttachments(stack, await fetch_catalog(context), current, select_requests(variables), admin_only)
     declared = {name: inputs.list_declared(spec) for name, spec in current.items()}
     planned = []
     for service, spec in zip(services, inputs.attach([*current.values()], declared), strict=True):
         links = list_attached_databases(service.spec)
         if inputs.list_requests(service.name, current.values()) or links != declared[service.name]:
-            complete = add_variables(spec, variables, admin_only) if is_app_process(spec) else spec
+            complete = render_variables(spec, variables, admin_only) if is_app_process(spec) else spec
             planned.append((service, complete))
     return planned
 

@@ -41,7 +41,8 @@ from swarmbus.features.databases.workflows.runtimes import (
     resolve_database_image,
 )
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
-from swarmbus.kit.model.attachments import Attachment, AttachmentRequest
+from swarmbus.kit.model.apps.app import AppChange, AttachmentRequest
+from swarmbus.kit.model.attachments import Attachment
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
@@ -53,12 +54,11 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_reference_names,
 )
 from swarmbus.kit.model.text import format_count
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
-from swarmbus.operations.variables_record import apply_changes, update_variables
 from swarmbus.releases.workflows.planning.providers import ProviderPlan, StackState
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
@@ -97,7 +97,7 @@ async def plan_rollback(context: Context, restored: Sequence[ServiceSpec], stack
     """Give each service its current attachments, and those that it had in the release and has lost since."""
     catalog, privileges = await fetch_catalog(context), await fetch_admin_only(context, restored)
     requests = select_requests(stack.variables)
-    inputs = StackAttachments(stack.name, catalog, stack.specs, requests, stack.variables.unapproved, privileges)
+    inputs = StackAttachments(stack.name, catalog, stack.specs, requests, privileges)
     declared = {}
     for spec in restored:
         name = spec.annotations.name
@@ -135,7 +135,6 @@ class _DeploymentPlanner:
         self._existing = {each.name: each for each in filter(None, map(definitions.read_database, services))}
         self._entries: dict[str, DeclaredDatabase] = {x.name: x.settings for x in file.provided if x.noun == NOUN}
         self._requests = select_requests(stack.variables)
-        self._unapproved = set(stack.variables.unapproved)
         self._steps: dict[str, _Step] = {}
         self._notices: list[str] = []
         self._locks: StoredLocks | None = None
@@ -162,15 +161,16 @@ class _DeploymentPlanner:
             ]
             for service, needs in file.provided_needs.items()
         }
-        inputs = StackAttachments(file.name, catalog, stack.specs, self._requests, self._unapproved, privileges)
+        inputs = StackAttachments(file.name, catalog, stack.specs, self._requests, privileges)
         services = tuple(inputs.attach(file.services, declared))
         self._notices += self._describe_attachments(services, set(names.values()))
 
         steps = tuple(self._steps.values())
         volumes = (VolumeKey(engine="", name=each.new.instance.data_volume) for each in steps if each.new.is_preview)
-        changes: dict[str, str | None] = {key: None for x in stored if x not in self._requests for key in x.entries}
-        changes |= {**x.entries for x in self._requests if x not in stored}
-        substitutes = VariableChanges(values=changes, unapproved=tuple(self._unapproved & changes.keys()))
+        substitutes = AppChange(
+            put=tuple(request for request in self._requests if request not in stored),
+            remove=tuple(request for request in stored if request not in self._requests),
+        )
         written = [await self._with_conversion(each) for each in steps if each.is_write]
         return ProviderPlan(
             services=services,
@@ -378,9 +378,6 @@ class _DeploymentPlanner:
                 elif name in self._existing:
                     self._adopt(self._existing[name])
                 requests.append(replace(request, name=name))
-                unapproved = (self._stack.inherited if request in inherited else self._stack.variables).unapproved
-                keys = zip(request.entries, requests[-1].entries, strict=True)
-                self._unapproved.update(new_key for key, new_key in keys if key in unapproved)
         return requests
 
     def _name_substitute(self, source: Database) -> str:
@@ -489,7 +486,7 @@ async def _apply_step(context: Context, step: _Step) -> Database:
 
 
 async def _apply_steps(
-    context: Context, stack: str, steps: Sequence[_Step], awaited: Sequence[Database], requests: VariableChanges
+    context: Context, stack: str, steps: Sequence[_Step], awaited: Sequence[Database], requests: AppChange
 ) -> None:
     note = context.output.print_to_stderr
     context.output.on_interrupt = "interrupted: the application was not changed; deploy again to continue"
@@ -513,7 +510,5 @@ async def _apply_steps(
             await management.finish_change(context, stored[step.new.name], needs_all_members=is_new)
         elif is_admin:  # An interrupted deployment, or an operator's, may have left out the backup job.
             await remote_backup.apply_backups(context, step.new)
-    if requests.values:
-        changes = requests if is_admin else replace(requests, unapproved=tuple(requests.values))
-        change = partial(apply_changes, changes=changes)
-        await update_variables(context.client, stack, change, is_admin=is_admin)
+    if requests.entries:
+        await store_app_change(context.client, stack, requests)

@@ -44,6 +44,7 @@ from swarmbus.features.volume_backups.core.cluster_jobs import (
 )
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.messages.backup import StoredObject
+from swarmbus.kit.model.apps.stored import get_app_name
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import ConfigId, NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import (
@@ -301,6 +302,8 @@ class _Planner:
                 other = self._find_namesake(obj)
                 if isinstance(other, Secret | Config) and other.spec.data != obj.spec.data:
                     self._note(f"{type(obj).__name__.lower()} {obj.name} keeps the value that it has in this cluster")
+            elif get_app_name(obj) and self._find_namesake(obj):
+                self._note(f"{get_app_name(obj)} keeps the variables that it has in this cluster")
 
     def _is_wanted(self, service: Service) -> bool:
         """Return whether to restore a service, and note the backup jobs that the user has to set up again."""

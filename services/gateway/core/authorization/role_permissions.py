@@ -11,6 +11,7 @@ from typing import Any
 
 from swarmbus.kit.errors import PermissionDenied, SwarmError, Unauthenticated
 from swarmbus.kit.messages import (
+    apps,
     backup,
     control,
     deployments,
@@ -89,6 +90,7 @@ _VIEWER_METHODS: tuple[Call[Any, Any] | Feed[Any, Any], ...] = (
     registry_logins.LIST_LOGINS,
     releases.LIST_RELEASES,
     stored_operations.LIST_OPERATIONS,
+    apps.LIST_APPS,
     logs.SUBSCRIBE,
     routes.STATUS,
     *sign_ins.USER_METHODS,
@@ -126,6 +128,7 @@ _OPERATOR_METHODS: tuple[Call[Any, Any] | Feed[Any, Any], ...] = (
     releases.GET_RELEASE,
     releases.SAVE_BUILD,
     releases.LIST_BUILDS,  # A log has the build's command lines, which can contain the values of variables.
+    apps.UPDATE_APP,
     stored_operations.START_OPERATION,
     stored_operations.FOLLOW_OPERATION,
     stored_operations.CANCEL_OPERATION,
@@ -160,7 +163,7 @@ MINIMUM_ROLE = {
 }
 CHECKED_BY_LEADER = frozenset(
     method.name
-    for method in (EXEC, stored_operations.LIST_OPERATIONS, *sign_ins.USER_METHODS, *_OPERATOR_METHODS)
+    for method in (EXEC, apps.LIST_APPS, stored_operations.LIST_OPERATIONS, *sign_ins.USER_METHODS, *_OPERATOR_METHODS)
     if method is not idempotency.OUTCOME
 )
 """The methods for which a role isn't sufficient, because the leader must judge the request."""

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from swarmbus.gateway.core.authorization.stack_scope import StackScope
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.messages import (
+    apps,
     backup,
     control,
     deployments,
@@ -456,6 +457,9 @@ RULES: dict[str, StackAccessRule | None] = {
     releases.LIST_RELEASES.name: _OWN_STACK,
     releases.SAVE_BUILD.name: _OWN_STACK,
     releases.LIST_BUILDS.name: _OWN_STACK,
+    # Rules for applications. The leader filters the list.
+    apps.LIST_APPS.name: _OPEN,
+    apps.UPDATE_APP.name: _OWN_STACK,
     # Rules for stored operations, whose stacks only the leader knows.
     stored_operations.START_OPERATION.name: _OPEN,
     stored_operations.FOLLOW_OPERATION.name: _OPEN,

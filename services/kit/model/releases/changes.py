@@ -10,14 +10,14 @@ from typing import Final
 
 from msgspec import Struct
 
-from swarmbus.kit.model.attachment_keys import is_variable_key
+from swarmbus.kit.model.apps.app import Variable
+from swarmbus.kit.model.apps.rendering import select_routes
 from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
 from swarmbus.kit.model.releases.records import PlanAction, Release, ReleaseChange, ReleasePlan
 from swarmbus.kit.model.releases.steps import after_rotations
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
-from swarmbus.kit.model.workloads.setting_entries import describe_routing_entry
 
 CHANGES_MAX: Final = 30
 _NAMES_MAX: Final = 10
@@ -29,8 +29,9 @@ _SETTING_NAMES: Final = {"endpoint": "ports", "args": "command", "update": "upda
 
 def summarize_plan(plan: ReleasePlan, current: Mapping[str, ServiceSpec]) -> tuple[ReleaseChange, ...]:
     """Return a plan's changes. ``current`` has the stored specs, because a plan's old specs aren't trusted."""
-    if plan.previous_variables is not None and (keys := plan.previous_variables.values):
-        names, routes = list(filter(is_variable_key, keys)), list(filter(None, map(describe_routing_entry, keys)))
+    if plan.is_partial and plan.change:
+        names = [entry.name for entry in plan.change.entries if isinstance(entry, Variable)]
+        routes = [entry.describe() for entry in select_routes(plan.change.entries)]
         settings = (f"changed {_join(routes)}" if routes else "", _format_variables(names) if names else "")
         return (ReleaseChange(settings=tuple(filter(None, settings)) or ("changed attachments",)),)
     current = {name: after_rotations(plan, spec) for name, spec in current.items()}

@@ -23,7 +23,7 @@ def with_commit(release: Release, plan: ReleasePlan, history: Sequence[Release])
     source: Release | ReleasePlan | None = plan
     if plan.restores:
         source = next((each for each in history if each.number == plan.restores), None)
-    elif not plan.commit and (plan.previous_variables is not None or plan.is_rollback):
+    elif not plan.commit and (plan.is_partial or plan.is_rollback):
         source = find_code_release(plan.specs.values(), history)
     if source is None or not _COMMIT.fullmatch(source.commit):
         return release

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import Conflict, Problem
 from swarmbus.kit.model.actors import parse_actor_user
+from swarmbus.kit.model.apps.app import App, AppChange
 from swarmbus.kit.model.derived_ids import derive_version_id
 from swarmbus.kit.model.extensions import RELEASE_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import NodeId, ResourceId, SecretId, ServiceId
@@ -34,7 +35,6 @@ from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.traffic_holds import TrafficHold
 
 RELEASE_KIND_SPEC: Final = ExtensionSpec(
@@ -173,10 +173,12 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     """Whether the stack was deployed from its source directory."""
     rolls_back: bool = False
     """Whether a failure rolls back all services. Otherwise, each service's own failure action applies."""
-    previous_variables: VariableChanges | None = None
-    """If the release keeps the code, the changes that restore the variables record. They are empty if it keeps that too."""
-    variables: VariableChanges | None = None
-    """The changes to the variables record. A partial release stores them first, and any other only if it succeeds."""
+    is_partial: bool = False
+    """Whether the release keeps the code."""
+    change: AppChange | None = None
+    """A partial release stores this in the transaction that records it, and any other only if it succeeds."""
+    previous_app: App = App()
+    """With a change, the application when the release started. The leader sets this."""
     undoes: tuple[int, ...] = ()
     """For a rollback that keeps the code, the numbers of the partial releases that it undoes."""
     timeout_s: float | None = None
@@ -216,6 +218,11 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     def source_files(self) -> list[str]:
         """For a deployment, the names of the files in ``source``, which an application's version follows."""
         return self.source.rsplit(" at ", 1)[0].split(", ")
+
+    @property
+    def undo(self) -> AppChange | None:
+        """The change that restores the entries that the release changes."""
+        return self.change and self.previous_app.select(self.change.entries)
 
     @property
     def has_chosen_path(self) -> bool:

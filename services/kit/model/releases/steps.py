@@ -73,4 +73,4 @@ def starts_tasks(step: ReleaseStep) -> bool:
 
 def is_unverified_change(plan: ReleasePlan, step: ReleaseStep) -> bool:
     """Return whether a step of a partial release starts no task, so that it applies to a broken version too."""
-    return plan.previous_variables is not None and step.verb is PlanAction.UPDATE and not starts_tasks(step)
+    return plan.is_partial and step.verb is PlanAction.UPDATE and not starts_tasks(step)

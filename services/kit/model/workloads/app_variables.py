@@ -1,7 +1,4 @@
-"""Defines how the variables of ``swarmctl env`` are stored, and how they are added to an application's services.
-
-The variables are stored in a *variables record*, which is a config of the application's stack. A record is never
-modified. Each change creates the record with the next revision number, so only one of two concurrent changes succeeds.
+"""Adds the variables of ``swarmctl env`` to an application's services, and names those with a special meaning.
 
 In a service, the variables follow the stack file's entries, because the last entry with a name takes precedence. A
 label lists their names, so that removing a variable restores the stack file's value.
@@ -9,25 +6,16 @@ label lists their names, so that removing a variable restores the stack file's v
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
-from typing import Final, Self
-
-from msgspec.structs import replace
+from typing import Final
 
 from swarmbus.kit.model.spec_edits import replace_container, replace_labels
-from swarmbus.kit.model.specs import Annotations, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.specs import ServiceSpec
 
 PROGRAM: Final = "swarmbus.program"
 """The label that identifies the application that a service was built from."""
 VARIABLES_LABEL: Final = "swarmbus.env"
-"""The label that lists the names of the variables in a service or a record, separated by spaces."""
-ADMIN_RECORD_LABEL: Final = "swarmbus.env.admin"
-"""The label of a record that an admin created. The gateway doesn't let other users set it."""
-UNCHANGED_RECORD_LABEL: Final = "swarmbus.env.unchanged"
-"""The label of an operator's record whose ``unchanged`` entries the leader has checked."""
+"""The label that lists the names of the variables that a service got from its application, separated by spaces."""
 GENERATED_LABEL: Final = "swarmbus.env.generated"
 """The label that lists the names of a service's generated secrets, separated by spaces."""
 RELEASE_COMMAND: Final = "RELEASE_COMMAND"
@@ -48,52 +36,13 @@ LISTEN_ON_ALL: Final = "LISTEN_ON_ALL_ADDRESSES"
 """The variable that makes a Node.js or Python server listen on all addresses, although its code names a loopback address."""
 LISTEN_HOST: Final = "LISTEN_HOST"
 """The variable with the address on which a native process accepts its gateway, and no other host if possible."""
-_RECORD_NAME: Final = re.compile(r"(?P<app>.+)_swarmbus\.env\.(?P<revision>[1-9][0-9]{0,8})")
 RELEASE: Final = "release"
 """The name of the job that runs before the other processes of each version."""
-
-
-class RecordEntries(Value, frozen=True, kw_only=True):
-    """The contents of a variables record."""
-
-    values: dict[str, str] = {}
-    """The variables, the settings, and the entries of each attachment request."""
-    unapproved: frozenset[str] = frozenset()
-    """The names of the variables that a user other than an admin may have set."""
-    unchanged: frozenset[str] = frozenset()
-    """The unapproved entries that still have an admin's value, which builds may receive."""
-
-    @property
-    def by_operators(self) -> frozenset[str]:
-        return self.unapproved - self.unchanged
-
-    def limit_trust(self, annotations: Annotations, version: int) -> Self:
-        """Return the entries without the claims that the labels of their config don't support."""
-        labels = annotations.labels if version == 1 else {}  # A rotation replaces the data, but keeps the labels.
-        if ADMIN_RECORD_LABEL in labels:
-            return self
-        unchanged = self.unchanged if UNCHANGED_RECORD_LABEL in labels else frozenset()
-        return replace(self, unapproved=frozenset(self.values), unchanged=unchanged)
 
 
 def is_app_process(spec: ServiceSpec) -> bool:
     """Return whether ``swarmctl deploy`` built a service from the application's source, unlike a database."""
     return PROGRAM in spec.annotations.labels
-
-
-def format_record_name(app: str, revision: int) -> str:
-    return f"{app}_{VARIABLES_LABEL}.{revision}"
-
-
-def is_record_name(app: str, name: str) -> bool:
-    found = _RECORD_NAME.fullmatch(name)
-    return found is not None and found["app"] == app
-
-
-def parse_record_revision(annotations: Annotations) -> int:
-    """Return the revision of the variables record with this name and these labels, or 0 for any other config."""
-    found = _RECORD_NAME.fullmatch(annotations.name)
-    return int(found["revision"]) if found and found["app"] == annotations.labels.get(STACK_LABEL) else 0
 
 
 def get_app_variables(spec: ServiceSpec) -> dict[str, str]:
@@ -139,15 +88,6 @@ def _with_labels_and_env(spec: ServiceSpec, labels: dict[str, str], env: tuple[s
 
 Changes = Mapping[str, str | None]
 """The new value of each variable, or None to remove the variable."""
-
-
-class VariableChanges(Value, frozen=True, kw_only=True):
-    """Changes to an application's variables."""
-
-    values: dict[str, str | None]
-    """The new value of each variable, or None to remove the variable."""
-    unapproved: tuple[str, ...] = ()
-    """The names among ``values`` whose values no admin has set."""
 
 
 def is_same_origin(one: str, other: str) -> bool:

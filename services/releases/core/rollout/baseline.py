@@ -60,7 +60,7 @@ def with_baseline(
         if is_unknown or name in precedent.replaced or uses_rotated_object(plan, existing[name]):
             live[name, port] = max(reach, live.get((name, port), reach))
     failing = [address.service for address, result in found if result.is_server_error or result.rejected_host]
-    if plan.previous_variables is not None:
+    if plan.is_partial:
         failing += down
     return replace(
         status,

@@ -369,7 +369,7 @@ class ReleaseMachine:
             stack.record_conflict(concurrent_change_error(name))
         has_failed, awaiting = bool(stack.failures or stack.conflict or self._stopped), stack.list_awaiting_promotion()
         if not (has_failed or awaiting):
-            if self._plan.variables and self._plan.previous_variables is None and not phase.has_stored_variables:
+            if self._plan.change and not self._plan.is_partial and not phase.has_stored_variables:
                 phase.has_stored_variables = True
                 return events.StoreVariables()
             if phase.removals:

@@ -45,12 +45,12 @@ def is_restorable(plan: ReleasePlan, step: ReleaseStep) -> bool:
     old = get_previous_spec(plan, step)
     if step.spec is None or old is None or step.spec == old:
         return False
-    return plan.previous_variables is not None or not is_unscheduled_job(step.spec)
+    return plan.is_partial or not is_unscheduled_job(step.spec)
 
 
 def keeps_deployment(plan: ReleasePlan, step: ReleaseStep) -> bool:
     """Return whether a step of a partial release only scales a process, restarts it, or changes its routes."""
-    return bool(plan.previous_variables and step.old and step.spec and is_same_deployment(step.old, step.spec))
+    return bool(plan.is_partial and step.old and step.spec and is_same_deployment(step.old, step.spec))
 
 
 def get_previous_spec(plan: ReleasePlan, step: ReleaseStep) -> ServiceSpec | None:
@@ -91,7 +91,7 @@ def select_undone(release: FailedRelease, facts: Inspected, out: list[Action]) -
     applied = [step for step in plan.steps[: status.applied] if step.name not in release.superseded]
     changed = [step for step in applied if step.name in names]
     broken = [step.name for step in changed if _needs_rollback(plan, current[step.name], failures.get(step.name))]
-    is_variables = plan.previous_variables is not None
+    is_variables = plan.is_partial
     if not broken and not release.is_rejected:
         return None
     if not release.is_rejected and all(has_failed_before(plan, status, name, failures[name]) for name in broken):
@@ -126,9 +126,9 @@ def has_failed_before(plan: ReleasePlan, status: ReleaseStatus, name: str, failu
     if name in status.never_worked:
         return True
     result = failure.result if isinstance(failure, PortFailure) else None
-    if name in status.had_rejected_host and plan.previous_variables is None:
+    if name in status.had_rejected_host and not plan.is_partial:
         return result is not None and bool(result.rejected_host)
-    is_similar = plan.previous_variables is not None or (result is not None and bool(result.status))
+    is_similar = plan.is_partial or (result is not None and bool(result.status))
     return is_similar and name in (status.already_failing or ())
 
 
@@ -137,7 +137,7 @@ def _needs_rollback(plan: ReleasePlan, service: Service, failure: Failure | None
     if failure is None or isinstance(failure, DeadlineExceeded):
         return False
     is_rolled_back = service.update_status is not None and service.update_status.state is UpdateState.ROLLBACK_COMPLETED
-    return is_rolled_back or is_broken(failure) or plan.previous_variables is not None
+    return is_rolled_back or is_broken(failure) or plan.is_partial
 
 
 def _runs_once(service: Service, status: ReleaseStatus, snapshot: Snapshot) -> bool:
@@ -150,9 +150,7 @@ def _find_reason_to_keep(release: FailedRelease, step: ReleaseStep, facts: Inspe
     old, spec = get_previous_spec(plan, step), step.spec
     assert old is not None, "the step is restorable"
     assert spec is not None, "the step is restorable"
-    if plan.previous_variables is None and _runs_once(
-        release.snapshot.services[step.name], release.status, release.snapshot
-    ):
+    if not plan.is_partial and _runs_once(release.snapshot.services[step.name], release.status, release.snapshot):
         return "it runs to completion, and its earlier version would run again"
     target = keep_current_data(old, *facts.data[step.name])
     if target != old and is_same_work(target, spec):
@@ -239,13 +237,13 @@ def judge_rollback(
     )
     if remaining or missing or unverified or not is_running:
         return ReleaseState.FAILED, warnings
-    if plan.previous_variables is not None and plan.previous_variables.values:
+    if plan.is_partial and plan.change:
         out.append(Note(f"the variables of {plan.stack} are unchanged"))
     return ReleaseState.ROLLED_BACK, warnings
 
 
 def describe_restored(plan: ReleasePlan, step: ReleaseStep, service: Service) -> Iterator[Note]:
-    restored = "its previous version" if plan.previous_variables is None else "with its previous variables"
+    restored = "its previous version" if not plan.is_partial else "with its previous variables"
     if keeps_deployment(plan, step):
         restored = "with its previous settings"
     yield Note(f"{service.name} runs {restored} again")

@@ -8,6 +8,7 @@ from graphlib import TopologicalSorter
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import AlreadyExists
+from swarmbus.kit.model.apps.rendering import render_variables
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.previous_release.version_labels import without_version_labels
 from swarmbus.kit.model.releases.records import ReleasePlan
@@ -16,7 +17,7 @@ from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.workloads.app_variables import RELEASE, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
-from swarmbus.operations.variables_record import add_variables, fetch_variables
+from swarmbus.operations.apps import fetch_app
 from swarmbus.releases.workflows.deploying.deployment import Deployment, to_release_steps
 from swarmbus.releases.workflows.planning.admission import admit_plan
 from swarmbus.releases.workflows.planning.apply import with_failed_jobs
@@ -30,9 +31,9 @@ async def release_build(
 ) -> None:
     """Replace an application's processes with ``specs``, after its gating jobs succeed. Its other services stay."""
     context, app, current = deployment.context, release.stack, {each.name: each.spec for each in existing}
-    variables, admin_only = await fetch_variables(context.client, app), await fetch_admin_only(context, specs)
+    variables, admin_only = await fetch_app(context.client, app), await fetch_admin_only(context, specs)
     attached = await restore_attachments(context, specs, StackState(app, current, variables))
-    built = {x.annotations.name: add_variables(without_version_labels(x), variables, admin_only) for x in attached}
+    built = {x.annotations.name: render_variables(without_version_labels(x), variables, admin_only) for x in attached}
     others = [spec for spec in current.values() if not is_app_process(spec)]
     if taken := [each.annotations.name for each in others if each.annotations.name in built]:
         raise AlreadyExists(f"service {taken[0]!r} already exists, and doesn't run the code of {app}")

@@ -24,6 +24,7 @@ from swarmbus.kit.messages.releases import (
     ReleaseEvent,
     ReleaseProgress,
 )
+from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.previous_release.unknown_fields import ignore_unknown_field
 from swarmbus.kit.model.published_addresses import list_published_addresses
@@ -47,11 +48,11 @@ from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.scaling_text import describe_promotion
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd
+from swarmbus.operations.apps import fetch_app, get_pending_changes, store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.notices_part import print_deployment_notices
 from swarmbus.operations.reachability import Reachability, find_public_hosts
 from swarmbus.operations.stacks import list_stack_services, record_expiry
-from swarmbus.operations.variables_record import AppVariables, get_pending_changes, store_changes
 from swarmbus.releases.core.rollout.failures import decode_error
 from swarmbus.releases.workflows.deploying.app_files import check_app_files, check_directories_stay
 from swarmbus.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
@@ -129,11 +130,11 @@ class _Built(NamedTuple):
     """The images of a deployment, which it keeps if it must plan again."""
 
     file: StackFile
-    variables: AppVariables
+    variables: App
     programs: Programs
     records: Sequence[BuildRecord]
 
-    def is_current(self, file: StackFile, variables: AppVariables) -> bool:
+    def is_current(self, file: StackFile, variables: App) -> bool:
         return file.builds == self.file.builds and variables.environment == self.variables.environment
 
     def add_images(self, file: StackFile) -> StackFile:
@@ -326,7 +327,7 @@ class Deployment:
             steps=to_release_steps(plan.steps),
             rotated=tuple(f"{each.noun} {each.name}" for each in rotated),
             rotations=rotations,
-            variables=get_pending_changes(file.name),
+            change=get_pending_changes(file.name),
             rollback_targets=await _find_rollback_targets(context, before, rotated),
             built=tuple(file.builds),
             input_digests=tuple(hash_inputs(file)),
@@ -398,6 +399,9 @@ class Deployment:
         )
         started = await self._submit(plan)
         if started is None:
+            plan = replace(plan, previous_app=await fetch_app(context.client, plan.stack))
+            if plan.is_partial and plan.change:
+                await store_app_change(context.client, plan.stack, plan.change, plan.previous_app.revision)
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
         else:
             self.number = started.number
@@ -424,10 +428,6 @@ class Deployment:
     async def _submit(self, plan: ReleasePlan) -> Release | None:
         """Return the release that the leader runs, or None if this command must run it."""
         context = self.context
-        if plan.variables is not None and not plan.steps:  # A release stores them with its first step.
-            await self.check_is_current(plan.stack)
-            await store_changes(context.client, plan.stack, plan.variables)
-            plan = replace(plan, variables=None, follows=self.options.follows)
         with suppress(Unimplemented):  # The leader is in safe mode, for which 0.5.0 uses this error.
             if _fits_in_record(plan):
                 with ignore_unknown_field(ROTATIONS_FIELD):

@@ -107,7 +107,7 @@ def _describe(
                 yield _format_scale_hint(plan, sorted(broken))
     elif (
         (remaining or has_removed or is_unrestored or failing & lasting.keys())
-        and plan.previous_variables is None
+        and not plan.is_partial
         and not plan.is_rollback
     ):
         yield f"to undo this deployment, run {suggest_rollback(plan.stack, is_app=plan.is_app)}"

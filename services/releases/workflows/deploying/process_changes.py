@@ -10,7 +10,6 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan
 from swarmbus.kit.model.releases.steps import starts_tasks
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.operations.context import Context
 from swarmbus.releases.workflows.deploying.deployment import Deployment, to_release_steps
 from swarmbus.releases.workflows.planning.admission import admit_plan
@@ -52,14 +51,14 @@ async def plan_process_changes(
 
 
 async def release_process_changes(deployment: Deployment, plan: DeploymentPlan, release: ReleasePlan) -> None:
-    """Run a plan as a partial release. ``release`` has its source, and its changes to the variables record."""
+    """Run a plan as a partial release. ``release`` has its source, and its change to the application."""
     steps = to_release_steps(plan.steps)
     release = replace(
         release,
         steps=steps,
         built=tuple(each.name for each in plan.steps),
         is_app=True,
-        previous_variables=release.previous_variables or VariableChanges(values={}),
+        is_partial=True,
         watch_s=None if any(map(starts_tasks, steps)) else 0.0,
     )
     await deployment.release(release)

@@ -1,4 +1,4 @@
-"""Changes a stack's variables or attachments, as a release that stores them with its first step.
+"""Changes a stack's variables or attachments, as a release that the leader records together with the change.
 
 Invariants:
 
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.messages.deployments import CHECKED_OBJECTS_MAX, CheckDeploymentRequest
 from swarmbus.kit.messages.quotas import PlannedService
+from swarmbus.kit.model.apps.app import AppChange
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.paused_activities import is_rehearsal
 from swarmbus.kit.model.releases import records
@@ -22,15 +23,11 @@ from swarmbus.kit.model.releases.remedies import suggest_rollback
 from swarmbus.kit.model.specs import Dependency, ServiceSpec
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.syntax.image_names import split_image
-from swarmbus.kit.model.workloads.app_variables import (
-    VariableChanges,
-    is_app_process,
-)
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.operations.variables_record import AppVariables, invert_changes
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 
 Planned = Sequence[tuple[Service, ServiceSpec]]
@@ -63,12 +60,10 @@ async def predict_release(context: Context, app: str, planned: Planned) -> tuple
     return await _plan_steps(context, planned) if await can_release(context, app, planned) else ()
 
 
-async def release_changes(
-    deployment: Deployment, app: str, source: str, old: AppVariables, changes: VariableChanges, planned: Planned
-) -> None:
-    """Store changes and give the services their specs, as a release. The caller must have the stack's turn.
+async def release_changes(deployment: Deployment, app: str, source: str, change: AppChange, planned: Planned) -> None:
+    """Store a change and give the services their specs, as a release. The caller must have the stack's turn.
 
-    ``old`` has the variables before the changes, and ``source`` names the command in the release history.
+    ``source`` names the command in the release history.
     """
     context, note = deployment.context, deployment.context.output.print_to_stderr
     steps = await _plan_steps(context, planned)
@@ -79,8 +74,8 @@ async def release_changes(
         is_app=True,
         steps=steps,
         built=tuple(step.name for step in steps if step.name in processes),
-        variables=changes,
-        previous_variables=invert_changes(old, changes.values, is_admin=await context.is_admin()),
+        is_partial=True,
+        change=change,
     )
     try:
         await deployment.release(release)

@@ -23,6 +23,7 @@ from swarmbus.kit.model.status.progress import Stage
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
 from swarmbus.kit.runtime.ids import SystemIds
+from swarmbus.migrations.app_records import get_config_revision
 from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.stacks import list_secrets_and_configs, select_current_versions
@@ -40,7 +41,8 @@ PayloadsByName = Mapping[tuple[str, str], Secret | Config]
 
 def filter_keys_by_stack(existing: PayloadsByName, label: str, stack: str) -> set[tuple[str, str]]:
     """Return the keys of a stack's secrets and configs, except the retained ones."""
-    own = ((key, each.spec.annotations) for key, each in existing.items())
+    # The leader removes the configs in which 0.5.0 kept an application.
+    own = ((key, each.spec.annotations) for key, each in existing.items() if not get_config_revision(each))
     return {key for key, each in own if each.labels.get(label) == stack and not is_retained(each)}
 
 

@@ -19,6 +19,7 @@ from swarmbus.client.images import with_image, with_resolved_image
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.images import RegistryImage
+from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.releases.build_log import BuildLog
@@ -34,7 +35,6 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.images import push
 from swarmbus.operations.images.docker_command import build_image
 from swarmbus.operations.images.platforms import choose_image_platform
-from swarmbus.operations.variables_record import AppVariables
 from swarmbus.releases.workflows.stack.build_history import BuildLogs, fetch_input_digests, fetch_pins
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.build import DockerfileOptions, ImageBuildOptions
@@ -84,7 +84,7 @@ class SourceBuild(Struct, frozen=True):
     build: ImageBuildOptions
     owners: Sequence[ServiceSpec]
     """The services that run it."""
-    variables: AppVariables
+    variables: App
     options: DeployOptions
     existing: Collection[ServiceSpec] = ()
     scope: HintScope | None = None
@@ -193,7 +193,7 @@ async def package_apps(
     context: Context,
     file: StackFile,
     existing: Collection[ServiceSpec],
-    variables: AppVariables,
+    variables: App,
     options: DeployOptions,
     scope: HintScope | None,
     *,
@@ -248,7 +248,7 @@ async def build_and_push(
         names = [builds[service].image for service in services]
         context.output.print_to_stderr(f"building {', '.join(names)}")
         owners = [each for each in specs if each.annotations.name in services]
-        inputs = SourceBuild(builds[services[0]], owners, AppVariables(), options)
+        inputs = SourceBuild(builds[services[0]], owners, App(), options)
         with logs[inputs.build] as own_log:
             own_log.input_digest = await _hash_inputs(context, inputs)
             request = DockerfileBuild(source, names, owners, await _choose_store(context, inputs), options, own_log)
@@ -372,7 +372,7 @@ async def predict_builds(
     context: Context,
     file: StackFile,
     existing: Mapping[str, ServiceSpec],
-    variables: AppVariables,
+    variables: App,
     options: DeployOptions,
 ) -> tuple[tuple[ServiceSpec, ...], list[str]]:
     """Return the specs for a dry run, and the names of the services that would be rebuilt. Builds nothing.

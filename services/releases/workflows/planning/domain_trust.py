@@ -1,6 +1,6 @@
 """Keeps a stored domain from taking another service's traffic when a user with more permissions applies it.
 
-An operator can store any domain in a variables record or a plan, and the leader checks only the user who applies it.
+An operator can store any domain in an application's record or a plan, and the leader checks only the user who applies it.
 """
 
 from __future__ import annotations
@@ -18,9 +18,8 @@ from swarmbus.kit.model.networking.exclusive_hostnames import find_named_overlap
 from swarmbus.kit.model.networking.ingress import effective_port, get_routed_hostnames
 from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, find_https_port
-from swarmbus.kit.model.workloads.setting_entries import parse_settings
 from swarmbus.kit.state.route_claims import RouteClaims
-from swarmbus.operations.variables_record import fetch_variables
+from swarmbus.operations.apps import fetch_app
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
 
 
@@ -28,8 +27,8 @@ async def check_new_domains(client: Client, plan: DeploymentPlan, chosen: Collec
     """Raise PermissionDenied if a plan adds a domain that is taken, unless an admin approved it or it is ``chosen``."""
     if not (added := {host: port for host, port in _list_new_domains(plan.steps) if host not in chosen}):
         return
-    variables = await fetch_variables(client, plan.stack)
-    approved = parse_settings({key: "" for key in variables.values if key not in variables.unapproved}).domains
+    variables = await fetch_app(client, plan.stack)
+    approved = {domain.host for domain in variables.domains if domain.is_approved}
     sites = _list_sites(plan.steps)
     routes = RouteClaims(each for each in await client.services.list() if each.name not in sites)
     # The leader denies the reserved names to every other user.
@@ -46,7 +45,7 @@ async def check_new_domains(client: Client, plan: DeploymentPlan, chosen: Collec
             f"cannot add a domain that an operator may have stored for {plan.stack}: {'; '.join(reasons.values())}"
         )
         hosts = shlex.join(reasons)
-        if reasons.keys() <= {*variables.settings.domains}:
+        if reasons.keys() <= {*variables.hosts}:
             error.add_note(f"remove it with `swarmctl app domain rm {hosts} -a {plan.stack}`")
         else:
             error.add_note(f"to serve it anyway, run `swarmctl app domain add {hosts} -a {plan.stack}`")

@@ -18,6 +18,8 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.deployments import (
     PlannedConfig,
 )
+from swarmbus.kit.model.apps.app import App
+from swarmbus.kit.model.apps.rendering import render_routes, render_variables
 from swarmbus.kit.model.networking import port_policies
 from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service
 from swarmbus.kit.model.releases.records import PlanAction, concurrent_change_error
@@ -30,26 +32,18 @@ from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
-from swarmbus.kit.model.workloads.app_variables import PROGRAM, VARIABLES_LABEL, is_app_process, parse_record_revision
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_app_process
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, with_chosen_port
 from swarmbus.kit.model.workloads.persistent_paths import get_sharing_key, name_directories, with_directory
 from swarmbus.kit.model.workloads.service_size import is_same_size
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.operations.admin_only import check_login_services, fetch_admin_only
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.resolution import resolve_image_digests
 from swarmbus.operations.scaling import list_scaling_warnings
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
-from swarmbus.operations.variables_record import (
-    AppVariables,
-    add_settings,
-    add_variables,
-    check_used_variables,
-    fetch_variables,
-    get_pending_changes,
-    with_used_variables,
-)
 from swarmbus.releases.core.unresolvable_names import find_unresolvable_names
 from swarmbus.releases.workflows.planning.admission import admit_plan
 from swarmbus.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
@@ -81,7 +75,7 @@ from swarmbus.releases.workflows.stack.last_applied import get_stored_fingerprin
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.differences import find_differences, find_file_differences
 from swarmbus.spec.registry import add_registry_auth
-from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.file import StackFile, with_used_variables
 from swarmbus.spec.stack.network_changes import plan_network_changes
 from swarmbus.spec.stack.network_drivers import describe_driver_choices, select_network_drivers
 from swarmbus.spec.stack.secret_changes import plan_secret_or_config_changes
@@ -94,7 +88,7 @@ class ClusterSnapshot(NamedTuple):
     payloads: tuple[Secret | Config, ...]
     """All versions of the secrets and configs."""
     networks: Mapping[str, Network]
-    variables: AppVariables
+    variables: App
     admin_only: AdminOnly
 
     @property
@@ -118,12 +112,7 @@ async def read_snapshot(context: Context, file: StackFile) -> ClusterSnapshot:
     compared = (each.name for each in file.payloads if each.noun == "config" and each.data is not None)
     services = await list_stack_services(context, file.name)
     payloads, networks = await list_secrets_and_configs(context.client, compared), await fetch_networks_by_name(context)
-    has_variables = any(VARIABLES_LABEL in each.spec.annotations.labels for each in payloads)
-    variables = (
-        await fetch_variables(context.client, file.name)
-        if has_variables or get_pending_changes(file.name)
-        else AppVariables()
-    )
+    variables = await fetch_app(context.client, file.name)
     return ClusterSnapshot(services, payloads, networks, variables, await fetch_admin_only(context, file.services))
 
 
@@ -158,7 +147,6 @@ class DeploymentPlanner:
         if missing:
             raise errors.NotFound(f"external {missing[0].noun} {missing[0].name!r} from the stack file does not exist")
         wanted = {(each.noun, each.name) for each in file.payloads} | {("config", expiry_record_name(file.name))}
-        wanted |= {key for key, each in payloads.items() if parse_record_revision(each.spec.annotations)}
         gone = filter_keys_by_stack(payloads, STACK_LABEL, file.name) - wanted if prune else set()
         steps = await asyncio.to_thread(self._plan_services, file, file.services, prune=True)
         steps = tuple(step for step in steps if step.spec is not None or prune or step.name in file.retired)
@@ -199,7 +187,7 @@ class DeploymentPlanner:
         With ``exclusive``, raise Conflict instead if a service has changed, because the user has already seen the plan.
         """
         before, self.snapshot = self.snapshot, await read_snapshot(self._context, file)
-        if before.variables.requests != self.snapshot.variables.requests:
+        if before.variables.attachments != self.snapshot.variables.attachments:
             raise errors.Conflict(f"the attachments of {file.name} were changed during the deployment: deploy again")
         old, now = before.service_specs, self.snapshot.service_specs
         if exclusive:
@@ -227,15 +215,15 @@ class DeploymentPlanner:
         # `stack deploy` doesn't label a service as a process, but keeps the label from an earlier `deploy`.
         processes = {each.name: each.spec for each in self.snapshot.services if is_app_process(each.spec)}
         variables, admin_only = self.snapshot.variables, self.snapshot.admin_only
-        check_used_variables(file.used_variables, variables)
+        _check_used_variables(file.used_variables, variables.environment)
 
         def with_variables(spec: ServiceSpec) -> ServiceSpec:
             if (current := processes.get(spec.annotations.name)) is not None:
                 labels = {PROGRAM: current.annotations.labels[PROGRAM], **spec.annotations.labels}
                 spec = replace_labels(spec, labels)
                 spec = keep_chosen_size(spec, current, is_generated=bool(file.retired))
-            trusted = select_trusted_specs(spec, processes.values(), variables.values, admin_only)
-            return add_variables(retain_generated_secrets(spec, trusted), variables, admin_only)
+            trusted = select_trusted_specs(spec, processes.values(), variables.environment, admin_only)
+            return render_variables(retain_generated_secrets(spec, trusted), variables, admin_only)
 
         wanted = (
             with_variables(spec) if is_app_process(spec) or spec.annotations.name in processes else spec
@@ -244,7 +232,7 @@ class DeploymentPlanner:
         promoted = admin_only.find_promoted(file.services, self.snapshot.service_specs)
         names = _name_directories(file, self.snapshot.service_specs)
         wanted = (with_directory(each, names.get(each.annotations.name, "")) for each in wanted)
-        routed = add_settings(list(wanted), variables, admin_only)
+        routed = render_routes(list(wanted), variables, admin_only)
         return plan_services(routed, self.snapshot.services, prune=prune, by_default=file.by_default, promoted=promoted)
 
     async def _order_and_check(self, plan: DeploymentPlan, file: StackFile) -> DeploymentPlan:
@@ -296,6 +284,15 @@ class DeploymentPlanner:
         return PlannedConfig(action="update" if exists else "create", spec=spec)
 
 
+def _check_used_variables(used: Mapping[str, str], environment: Mapping[str, str]) -> None:
+    """Raise Conflict if a variable has changed since a stack file was generated from it.
+
+    An operator could otherwise set a command, and remove it again before ``render_variables`` checks who set it.
+    """
+    if changed := sorted(name for name, value in used.items() if environment.get(name) != value):
+        raise errors.Conflict(f"{', '.join(changed)} was changed during the deployment: deploy again")
+
+
 def _describe_overridden_sizes(plan: DeploymentPlan, file: StackFile) -> list[str]:
     declared = {each.annotations.name: each for each in file.services}
     return [
@@ -342,7 +339,7 @@ async def prepare_deployment(
     file = replace(file, services=tuple(by_name.values()), networks=select_network_drivers(file.networks, nodes))
     snapshot = await read_snapshot(context, file)
     file = replace(file, services=with_chosen_port(file.services, snapshot.variables.environment))
-    file = with_used_variables(file, snapshot.variables, [PUBLISHED_PORT])
+    file = with_used_variables(file, snapshot.variables.environment, [PUBLISHED_PORT])
     stack = StackState(file.name, snapshot.service_specs, snapshot.variables, is_preview=end is not None)
     file, providers = await plan_provided_services(context, file, stack)
     if end is not None:

@@ -14,13 +14,14 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.attachments import AttachmentRequest, list_attachments
+from swarmbus.kit.model.apps.app import App, AttachmentRequest
+from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.specs import NetworkSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_same_origin
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, has_stack_prefix
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import Context
-from swarmbus.operations.variables_record import AppVariables, fetch_variables
 from swarmbus.releases.core.database_needs import DatabaseNeed, DatabaseSetup, KnownDatabase
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
@@ -33,24 +34,24 @@ class StackState(NamedTuple):
     name: str
     specs: Mapping[str, ServiceSpec]
     """The current specs of its services, by name."""
-    variables: AppVariables
+    variables: App
     is_preview: bool = False
     """Whether the stack expires after this deployment."""
-    inherited: AppVariables = AppVariables()
+    inherited: App = App()
     """For a preview, the original's requests. The preview gets objects of its own in their place."""
 
     @classmethod
     async def fetch(
         cls, context: Context, file: StackFile, existing: Iterable[Service], *, is_preview: bool
     ) -> StackState:
-        variables = await fetch_variables(context.client, file.name)
-        inherited = await _fetch_inherited_requests(context, file) if is_preview else AppVariables()
+        variables = await fetch_app(context.client, file.name)
+        inherited = await _fetch_inherited_requests(context, file) if is_preview else App()
         return cls(file.name, {each.name: each.spec for each in existing}, variables, is_preview, inherited)
 
     def list_attached_variables(self, file: StackFile) -> set[str]:
         """Return the names of the variables that the file's attachments and the stored requests will set."""
         providers = _load_providers(self, (), {each.noun for each in file.provided})
-        return {*each.list_variables(file, self.variables.requests) for each in providers}
+        return {*each.list_variables(file, self.variables.attachments) for each in providers}
 
 
 class ProviderPlan(NamedTuple):
@@ -88,8 +89,8 @@ class DatabaseSetupPlan(NamedTuple):
 
     objects: tuple[SecretSpec | NetworkSpec | ServiceSpec, ...]
     volumes: tuple[str, ...]
-    entries: Mapping[str, str | None]
-    """The attachment requests, as changes to the variables record. They are stored after ``create``."""
+    requests: tuple[AttachmentRequest, ...]
+    """They are stored after ``create``."""
     create: Callable[[], Awaitable[None]]
 
 
@@ -148,14 +149,14 @@ async def restore_attachments(
 
 def _load_providers(stack: StackState, specs: Iterable[ServiceSpec], nouns: set[str]) -> list[Provider]:
     nouns = nouns | {each.noun for spec in (*specs, *stack.specs.values()) for each in list_attachments(spec)}
-    nouns |= {each.noun for each in (*stack.variables.requests, *stack.inherited.requests)}
+    nouns |= {each.noun for each in (*stack.variables.attachments, *stack.inherited.attachments)}
     planners = {each.noun: each.planner for each in list_service_providers()}
     if unknown := sorted(nouns - planners.keys()):
         raise FailedPrecondition(f"stack {stack.name} uses a {unknown[0]!r}, which this installation doesn't support")
     return [cast("Provider", import_module(planners[noun])) for noun in sorted(nouns)]
 
 
-async def _fetch_inherited_requests(context: Context, file: StackFile) -> AppVariables:
+async def _fetch_inherited_requests(context: Context, file: StackFile) -> App:
     """Return the requests of the stack that a preview is a copy of, with the names of the preview's services.
 
     That stack has the name in the file or the directory's name, or else the same source code.
@@ -170,11 +171,10 @@ async def _fetch_inherited_requests(context: Context, file: StackFile) -> AppVar
     }
     ranked = sorted(related, key=lambda name: (not has_stack_prefix(file.name, name), name))
     for original in dict.fromkeys((file.default_name, *ranked)):
-        if original not in {"", file.name} and (found := await fetch_variables(context.client, original)).requests:
-            keys: dict[str, str] = {}
-            for each in found.requests:
-                copy = replace(each, service=each.service and file.name + each.service.removeprefix(original))
-                keys.update(zip(each.entries, copy.entries, strict=True))
-            unapproved = frozenset(new for old, new in keys.items() if old in found.unapproved)
-            return AppVariables(values={new: found.values[old] for old, new in keys.items()}, unapproved=unapproved)
-    return AppVariables()
+        if original not in {"", file.name} and (found := await fetch_app(context.client, original)).attachments:
+            copies = (
+                replace(request, service=request.service and file.name + request.service.removeprefix(original))
+                for request in found.attachments
+            )
+            return App(attachments=tuple(copies))
+    return App()

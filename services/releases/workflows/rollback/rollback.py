@@ -1,7 +1,7 @@
 """Restores an earlier release of a stack, as a new release.
 
 Invariant: a rollback never reruns a one-time service, restores a secret, or drops an access control without an explicit
-option. A rollback of code keeps an application's variables, settings, and scale.
+option. A rollback of code keeps an application's settings, scale, and variables, except those that were built in.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.apps.rendering import render_routes, render_variables
 from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.port_protections import describe_kept_protections, keep_protections
 from swarmbus.kit.model.previous_release.version_labels import without_version_labels
@@ -30,10 +31,10 @@ from swarmbus.kit.model.workloads.chosen_port import find_site, with_chosen_port
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
+from swarmbus.operations.apps import fetch_app, with_pending_changes
 from swarmbus.operations.confinement import keep_confinement
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
-from swarmbus.operations.variables_record import add_settings, add_variables, fetch_variables
 from swarmbus.releases.core.port_changes import list_port_conflicts
 from swarmbus.releases.core.rollout.rollback import may_have_converted_data
 from swarmbus.releases.workflows.deploying.deployment import Deployment, to_release_steps
@@ -45,7 +46,7 @@ from swarmbus.releases.workflows.planning.plan import DeploymentPlan, ServiceSte
 from swarmbus.releases.workflows.planning.providers import StackState, restore_attachments
 from swarmbus.releases.workflows.planning.recovered_settings import keep_recovered_settings
 from swarmbus.releases.workflows.rollback.rollback_data import RollbackGuard
-from swarmbus.releases.workflows.rollback.rollback_settings import roll_back_settings
+from swarmbus.releases.workflows.rollback.rollback_settings import restore_build_inputs, roll_back_settings
 from swarmbus.releases.workflows.rollback.rollback_target import RollbackTarget, TargetSearch
 from swarmbus.spec.stack.file import StackFile
 
@@ -86,13 +87,18 @@ async def roll_back_stack(
         )
         raise missing
     number, target = found.number, found.plan
-    steps = await _plan_restore(deployment, found, existing)
+    inputs = await restore_build_inputs(context, history, number)
+    with with_pending_changes(stack, inputs):
+        steps = await _plan_restore(deployment, found, existing)
     active = [each.number for each in history if each.state.is_active]
     if active and not to and all(each.verb is records.PlanAction.LEAVE for each in steps):
         hint = f"to cancel that release, run {suggest_rollback(stack, is_app=is_app, to=number)}"
         return _skip(deployment, stack, f"release {active[-1]} is still in progress", hint)
     for line in _describe_restore(found, steps, is_app=is_app):
         context.output.print_to_stderr(line)
+    if inputs:
+        names = ", ".join(entry.describe() for entry in inputs.entries)
+        context.output.print_to_stderr(f"restoring {names} too, because the build of release {number} depends on that")
     plan = await admit_plan(
         context.client,
         DeploymentPlan(stack=stack, steps=steps),
@@ -106,6 +112,7 @@ async def roll_back_stack(
         source=f"rollback to {number}",
         file=target.file,
         restores=number,
+        change=inputs,
         check_path=target.check_path,
         is_path_chosen=target.is_path_chosen,
         steps=to_release_steps(plan.steps),
@@ -187,7 +194,7 @@ async def _plan_restore(
     context, note = deployment.context, deployment.context.output.print_to_stderr
     current, payloads = {each.name: each.spec for each in existing}, await list_secrets_and_configs(context.client)
     stored, newest = {each.id for each in payloads}, select_current_versions(payloads)
-    variables = await fetch_variables(context.client, target.stack)
+    variables = await fetch_app(context.client, target.stack)
     lasting = {name: spec for name, spec in target.specs.items() if name not in found.one_time}
     recorded = {name: spec for name, spec in lasting.items() if name not in found.untouched}
     recorded = await keep_confinement(context, target.stack, recorded, current)
@@ -213,7 +220,9 @@ async def _plan_restore(
             )
         restored = resolve_secret_and_config_ids(without_version_labels(spec), ids)
         restored = (
-            add_variables(without_app_variables(restored), variables, admin_only) if is_app_process(spec) else restored
+            render_variables(without_app_variables(restored), variables, admin_only)
+            if is_app_process(spec)
+            else restored
         )
         restored = await data.keep(restored)
         if name in current:
@@ -226,7 +235,7 @@ async def _plan_restore(
     unmet = await _find_incomplete(context, found.one_time, existing)
     site = find_site(list(lasting.values()))
     if site is not None and site.annotations.name in recorded:
-        specs = add_settings(with_chosen_port(specs, variables.environment), variables, admin_only)
+        specs = render_routes(with_chosen_port(specs, variables.environment), variables, admin_only)
     adapted = await keep_recovered_settings(context, specs, current)
     planned = plan_services(adapted, [each for each in replaced if each not in kept], prune=True)
     steps = (*map(_build_leave_step, kept), *(_make_startable(each, unmet, existing) for each in planned))

@@ -4,8 +4,8 @@ Invariants:
 
 - The new specs are built from the current ones, so secrets, attachments, and confinement stay as they are.
 - Maintenance mode stays, because users turn it on to roll back, and off after a deployment.
-- An operator can put anything into a plan. Its values are restored as unapproved, and never for an admin-only process.
-  Its sizes are restored, except for a login service, which not every operator can scale.
+- An operator can put any spec into a plan. Its sizes are restored, except for a login service, which not every operator
+  can scale. An operator's change is never undone for an admin-only process.
 """
 
 from __future__ import annotations
@@ -14,20 +14,19 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.attachment_keys import is_variable_key, parse_request_key
+from swarmbus.kit.model.apps.app import App, AppChange, AttachmentRequest, Domain, Maintenance, Variable
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.partial_releases import list_changes_since, list_undoable
 from swarmbus.kit.model.releases.records import Release, ReleasePlan, ReleaseState
 from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.storage.app_directories import PERSISTENT_PATHS, get_entry_path
-from swarmbus.kit.model.workloads.app_variables import VariableChanges
 from swarmbus.kit.model.workloads.persistent_paths import list_volume_paths
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
-from swarmbus.kit.model.workloads.setting_entries import MAINTENANCE_KEY, describe_routing_entry, parse_settings
 from swarmbus.operations.admin_only import fetch_admin_only
-from swarmbus.operations.app_processes import apply_record_changes, list_lasting_processes
-from swarmbus.operations.variables_record import AppVariables, apply_changes, fetch_variables, invert_changes
+from swarmbus.operations.app_processes import list_lasting_processes, render_change
+from swarmbus.operations.apps import fetch_app
+from swarmbus.operations.context import Context
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.deploying.process_changes import (
     plan_process_changes,
@@ -39,7 +38,7 @@ from swarmbus.releases.workflows.planning.plan import DeploymentPlan
 class _EarlierSettings:
     """The record and the processes' sizes before some partial releases, which are undone newest first."""
 
-    def __init__(self, variables: AppVariables, processes: Sequence[Service], admin_only: AdminOnly) -> None:
+    def __init__(self, variables: App, processes: Sequence[Service], admin_only: AdminOnly) -> None:
         self._is_protected = any(admin_only.describe(each.spec) for each in processes)
         self._logins = {each.name for each in processes if ("service", each.name.lower()) in admin_only.trusted}
         self._current = self._variables = variables
@@ -47,12 +46,11 @@ class _EarlierSettings:
         self.specs = {each.name: each.spec for each in processes}
 
     def undo(self, plan: ReleasePlan, *, is_trusted: bool) -> None:
-        previous = plan.previous_variables
-        if previous is None or any(map(parse_request_key, previous.values)):
+        undo = plan.undo or AppChange()
+        if not plan.is_partial or any(isinstance(entry, AttachmentRequest) for entry in undo.entries):
             return
-        unapproved = previous.unapproved if is_trusted else tuple(previous.values)
         if is_trusted or not self._is_protected:
-            self._variables = apply_changes(self._variables, replace(previous, unapproved=unapproved))
+            self._variables = self._variables.apply(undo)
         for step in (each for each in plan.steps if is_trusted or each.name not in self._logins):
             if step.name in self.specs and step.old and step.spec and not is_same_size(step.old, step.spec):
                 current, autoscale = self.specs[step.name], step.old.autoscale
@@ -61,22 +59,21 @@ class _EarlierSettings:
                 spec = with_size_of(current, replace(step.old, autoscale=autoscale))
                 self.specs[step.name] = spec if get_active_autoscale(spec) else replace(spec, autoscale=autoscale)
 
-    def list_entries(self) -> list[str]:
-        """Return the keys of the record to restore. Paths whose data is already on a volume stay persistent."""
-        keys = {key for key, _ in self._variables.values.items() ^ self._current.values.items()}
+    def build_change(self) -> AppChange:
+        """Return the change that restores the record. Paths whose data is already on a volume stay persistent."""
+        kept = {Maintenance().key}
         used = {path for each in self._processes for path in list_volume_paths(each.spec)}
-        if used - {get_entry_path(x.strip()) for x in self._variables.values.get(PERSISTENT_PATHS, "").split(",")}:
-            keys.discard(PERSISTENT_PATHS)
-        return sorted(keys - {MAINTENANCE_KEY})
-
-    def build_changes(self, *, is_admin: bool) -> VariableChanges:
-        return invert_changes(self._variables, self.list_entries(), is_admin=is_admin)
+        declared = self._variables.environment.get(PERSISTENT_PATHS, "").split(",")
+        if used - {get_entry_path(entry.strip()) for entry in declared}:
+            kept.add(Variable(name=PERSISTENT_PATHS).key)
+        differences = self._variables.list_differences(self._current)
+        return self._variables.select(entry for entry in differences if entry.key not in kept)
 
     def describe(self) -> str:
         """Name the differences without their values. Return an empty string if there are none."""
-        entries = (key if is_variable_key(key) else describe_routing_entry(key) for key in self.list_entries())
+        entries = (entry.describe() for entry in sorted(self.build_change().entries, key=lambda entry: entry.key))
         scaled = (f"the scale of {x.name}" for x in self._processes if not is_same_size(x.spec, self.specs[x.name]))
-        return ", ".join(filter(None, (*entries, *scaled)))
+        return ", ".join((*entries, *scaled))
 
 
 async def roll_back_settings(
@@ -90,7 +87,7 @@ async def roll_back_settings(
     processes = await list_lasting_processes(context, app)
     if not processes or any(_has_unrecorded_image(each, history) for each in processes):
         return None
-    is_admin, stored = await context.is_admin(), await fetch_variables(context.client, app)
+    is_admin, stored = await context.is_admin(), await fetch_app(context.client, app)
     admin_only = await fetch_admin_only(context, [each.spec for each in processes])
     earlier, undone = _EarlierSettings(stored, processes, admin_only), []
     for each in candidates:
@@ -105,12 +102,10 @@ async def roll_back_settings(
             note = f"warning: release {last.number} ({last.source}) is skipped, so this rollback applies to the code"
             context.output.print_to_stderr(note)
         return None
-    changes = earlier.build_changes(is_admin=is_admin)
-    specs = await apply_record_changes(context, list(earlier.specs.values()), stored, changes)
-    approved = parse_settings(
-        {key: "" for key, value in changes.values.items() if value is not None and key not in changes.unapproved}
-    )
-    plan = await plan_process_changes(context, app, processes, specs, chosen_domains=approved.domains)
+    change = earlier.build_change().made_by(is_admin=is_admin)
+    specs = await render_change(context, list(earlier.specs.values()), stored, change)
+    approved = [entry.host for entry in change.put if isinstance(entry, Domain) and entry.is_approved]
+    plan = await plan_process_changes(context, app, processes, specs, chosen_domains=approved)
     action = f"rolling back to release {to}" if to else f"undoing release {undone[-1]}"
     context.output.print_to_stderr(f"{app}: {action}, which reverts {earlier.describe()}; the code is unchanged")
     if not is_dry_run:
@@ -119,11 +114,26 @@ async def roll_back_settings(
             source=f"rollback to {to}" if to else f"rollback of {undone[-1]}",
             is_rollback=True,
             undoes=tuple(undone),
-            variables=changes if changes.values else None,
-            previous_variables=invert_changes(stored, changes.values, is_admin=is_admin),
+            change=change if change.entries else None,
         )
         await release_process_changes(deployment, plan, release)
     return plan
+
+
+async def restore_build_inputs(context: Context, history: Sequence[Release], number: int) -> AppChange | None:
+    """Return the change that undoes the variables for which an application was rebuilt after a release, if any."""
+    app = history[0].stack
+    current = earlier = await fetch_app(context.client, app)
+    for release in reversed(history):
+        if release.number <= number or release.is_partial or release.state is not ReleaseState.SUCCEEDED:
+            continue
+        plan = (await context.client.releases.get(app, release.number)).plan
+        if plan is not None and plan.change is not None:
+            changed_since = {entry.key for entry in earlier.list_differences(earlier.apply(plan.change))}
+            undone = (entry for entry in plan.change.entries if entry.key not in changed_since)
+            earlier = earlier.apply(plan.previous_app.select(entry for entry in undone if isinstance(entry, Variable)))
+    differences = earlier.list_differences(current)
+    return earlier.select(differences).made_by(is_admin=await context.is_admin()) if differences else None
 
 
 def _has_unrecorded_image(process: Service, history: Sequence[Release]) -> bool:

@@ -15,9 +15,9 @@ from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseStatus
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.operations.apps import store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.current_data import fetch_current_data
-from swarmbus.operations.variables_record import store_changes
 from swarmbus.releases.core.rollout import events
 from swarmbus.releases.core.rollout.machine import ReleaseMachine
 from swarmbus.releases.core.rollout.precedent import Precedent
@@ -124,12 +124,6 @@ class Rollout:
                 await apply_rotations(context, plan)
                 return events.Written()
             case events.Apply():
-                if (
-                    plan.variables is not None
-                    and plan.previous_variables is not None
-                    and request.step in plan.steps[:1]
-                ):
-                    await store_changes(context.client, plan.stack, plan.variables)
                 service = await apply_service_step(
                     context, request.step, request.current, drops_protections=plan.drops_protections
                 )
@@ -137,8 +131,8 @@ class Rollout:
                     service = await skip_canary(context.client, service)
                 return events.Written(service)
             case events.StoreVariables():
-                assert plan.variables is not None, "only a plan with variables requests this"
-                await store_changes(context.client, plan.stack, plan.variables)
+                assert plan.change is not None, "only a plan with a change requests this"
+                await store_app_change(context.client, plan.stack, plan.change)
                 return events.Written()
             case events.Resume(service=paused):
                 return events.Written(await context.client.services.resume(paused.id, version=paused.meta.version))

@@ -32,10 +32,10 @@ from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size, with_size_of
 from swarmbus.kit.model.workloads.spec_equivalence import with_secret_versions_of
+from swarmbus.operations.apps import store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.current_data import fetch_current_data
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.operations.variables_record import store_changes
 from swarmbus.releases.core.rollout.rollback import get_previous_spec, is_replacement_of, keeps_deployment
 from swarmbus.releases.workflows.rollout.steps import replace_spec, skip_canary
 
@@ -92,9 +92,9 @@ async def _restore_replacements(
 
 
 async def _restore_variables(context: Context, plan: ReleasePlan) -> None:
-    if plan.previous_variables is not None and plan.previous_variables.values:
+    if plan.is_partial and plan.undo:
         context.output.print_to_stderr(f"restoring the previous variables of {plan.stack}")
-        await store_changes(context.client, plan.stack, plan.previous_variables)
+        await store_app_change(context.client, plan.stack, plan.undo)
 
 
 async def _undo_unless_changed(
@@ -157,7 +157,7 @@ async def _undo_step(context: Context, plan: ReleasePlan, step: ReleaseStep, ser
         return [await _restore_spec(context, service, service.spec, with_size_of(old, service.spec))]
     # The service's rollback target may be older than the release, or a later version that a user has undone. Prefer it
     # only if it is the stable version of a canary release, unless the release changes only variables.
-    keeps_more = plan.previous_variables is not None or step.name in plan.rollback_targets
+    keeps_more = plan.is_partial or step.name in plan.rollback_targets
     is_stable = bool(old.update.canary or service.spec.update.canary) and not has_rollback_state(service)
     if (
         previous is None

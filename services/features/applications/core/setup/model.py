@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.core.fixable import Fixable
+from swarmbus.kit.model.apps.derivations import Derivation
 from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseSetup, KnownDatabase
 
 FIXABLE_DATABASES: Final = {DatabaseKind.POSTGRES: Fixable.POSTGRES, DatabaseKind.REDIS: Fixable.REDIS}
@@ -79,8 +80,8 @@ class SetupItem(NamedTuple):
     """Whether a deployment must follow the remedy, which otherwise updates a running application itself."""
     is_recipe: bool = False
     """Whether the remedy prints a stack file for a database server."""
-    entries: Mapping[str, str] = frozendict()
-    """The entries of the variables record that describe how ``values`` were derived."""
+    derivation: Derivation | None = None
+    """How the value of the variable ``subject`` was derived."""
 
     @property
     def is_automatic(self) -> bool:

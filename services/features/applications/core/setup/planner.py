@@ -23,10 +23,10 @@ from swarmbus.features.applications.detection.manifests.model import AppManifest
 from swarmbus.features.applications.detection.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
+from swarmbus.kit.model.apps.derivations import HOSTS_WITH_PORT, Derivation
 from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT
-from swarmbus.kit.model.workloads.derivations import HOSTS_WITH_PORT, Derivation
 
 FERNET: Final = "fernet"
 VARIABLES_MAX: Final = 100
@@ -158,7 +158,7 @@ def _plan_variable(need: VariableNeed, state: AppState, *, is_declared: bool, ha
         command,
         values,
         is_declared=is_declared,
-        entries=derivation.to_entry(name),
+        derivation=derivation,
     )
 
 

@@ -46,17 +46,19 @@ from swarmbus.kit.errors import (
     Unavailable,
     get_hints,
 )
+from swarmbus.kit.model.apps.app import App, AppChange, AppEntry, AttachmentRequest, Trust, Variable
+from swarmbus.kit.model.apps.rendering import render_variables
 from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.workloads.app_variables import VariableChanges, is_app_process
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, find_site
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
+from swarmbus.operations.apps import update_app
 from swarmbus.operations.confinement import check_nodes_can_confine, confine_native_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services, record_expiry
-from swarmbus.operations.variables_record import AppVariables, add_variables, apply_changes, update_variables
 from swarmbus.releases.workflows.deploying.deployment import SourceDeploySettings
 from swarmbus.releases.workflows.planning.admission import admit_plan
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan
@@ -192,7 +194,7 @@ async def _plan(
     """Return the missing items, the stack's state, and the port that they reserve, if any."""
     file, processes = app.file, [each for each in app.file.services if is_app_process(each)]
     if not processes:
-        return SetupPlan(), StackState(file.name, {}, AppVariables()), 0
+        return SetupPlan(), StackState(file.name, {}, App()), 0
     commands = dict(app.programs)
     for spec in () if commands else processes:
         argv = get_argv(spec.task.container)
@@ -205,7 +207,7 @@ async def _plan(
     is_image = not any(each.folder for each in file.builds.values())
     needs = await asyncio.to_thread(detect_needs, source, commands)
     if is_image and not (
-        any(needs) or manifest.databases or manifest.needs or manifest.variables or stack.variables.values
+        any(needs) or manifest.databases or manifest.needs or manifest.variables or stack.variables.entries
     ):
         return SetupPlan(), stack, 0
     base = AppState(
@@ -223,7 +225,7 @@ async def _plan(
         needs = AppNeeds()
     else:
         try:
-            current = replace(stack.variables, values=stack.variables.values | updated)
+            current = _with_values(stack.variables, updated)
             needs = await fetch_django_needs(context, file, current, needs, state, options, is_dry_run=is_dry_run)
         except FailedPrecondition, InvalidArgument:  # The build reports the same error, with its remedy.
             needs = AppNeeds()
@@ -248,7 +250,7 @@ async def _list_steps(
         steps.append(ObjectDeployStep(verb=verb, noun="attachment", name=database.name, why=why))
     for item in items:
         for name in (*item.secrets, *item.values):
-            verb = "update" if name in stack.variables.values else "create"
+            verb = "update" if name in stack.variables.environment else "create"
             why = "" if name == item.subject else item.subject
             steps.append(ObjectDeployStep(verb=verb, noun="variable", name=name, why=why))
     return tuple(steps)
@@ -263,10 +265,8 @@ def _find_source(directory: Path, file: StackFile) -> Path:
 async def _apply(
     context: Context, app: LoadedApp, stack: StackState, options: DeployOptions, items: Sequence[SetupItem], port: int
 ) -> None:
-    generated = {name: _generate_secret(form) for each in items for name, form in each.secrets.items()}
-    values: dict[str, str | None] = {**each.values for each in items}
-    check_variables(values)
-    values |= {**each.entries for each in items}
+    keys = [Variable(name=name, value=_generate_secret(form)) for each in items for name, form in each.secrets.items()]
+    check_variables({**each.values for each in items})
     file, end = await with_expiry(context, await confine_native_processes(context, app.file, stack.specs), options.ttl)
     await _check_permissions(context, file, stack)
     wanted, provider, databases = [each.database for each in items if each.database], load_setup_provider(), None
@@ -274,19 +274,29 @@ async def _apply(
         databases = await provider.plan_databases(context, file, stack, wanted, {port})
         checked = replace(file, payloads=(), networks=(), provided_objects=databases.objects)
         await admit_plan(context.client, DeploymentPlan(stack=file.name), checked, None)
-        values |= databases.entries
     context.output.on_interrupt = "interrupted: the application was not changed; run the same command again to continue"
     if end is not None:  # A volume that is older than this record would outlive the preview.
         volumes = () if databases is None else databases.volumes
         await record_expiry(context, file.name, replace(end, volumes=tuple(dict.fromkeys((*end.volumes, *volumes)))))
     if databases is not None:
         # Store the keys first. Otherwise, the next run would take a new database for one with data from earlier keys.
-        await _store(context, stack, generated)
+        await _store(context, stack, keys)
         await databases.create()
-        generated = {}
-    addresses = [name for each in items if Fixable.HOST in each.fixes for name in (*each.values, *each.entries)]
+        keys = []
+    addresses = [name for each in items if Fixable.HOST in each.fixes for name in each.values]
     is_copied = bool(addresses and app.programs) and await _has_address_of_operator(context, file, stack)
-    await _store(context, stack, generated | values, addresses if is_copied else ())
+    untrusted = {*_list_derived(stack.variables, {**each.values for each in items}), *(addresses if is_copied else ())}
+    variables = (
+        Variable(
+            name=name,
+            value=value,
+            derivation=item.derivation if name == item.subject else None,
+            trust=Trust.OPERATOR if name in untrusted else Trust.APPROVED,
+        )
+        for item in items
+        for name, value in item.values.items()
+    )
+    await _store(context, stack, [*keys, *variables, *(databases.requests if databases else ())])
 
 
 async def _has_address_of_operator(context: Context, file: StackFile, stack: StackState) -> bool:
@@ -317,40 +327,40 @@ async def _check_permissions(context: Context, file: StackFile, stack: StackStat
             if privilege := admin_only.describe(spec):
                 raise PermissionDenied(f"only an admin can set up {file.name}: {spec.annotations.name} {privilege}")
     for spec in planned:
-        add_variables(spec, stack.variables, admin_only)
+        render_variables(spec, stack.variables, admin_only)
 
 
-async def _store(
-    context: Context, stack: StackState, values: Mapping[str, str | None], untrusted: Sequence[str] = ()
-) -> None:
-    """Store entries that no other command has changed since they were planned. ``untrusted`` ones stay unapproved."""
-    if not values:
+async def _store(context: Context, stack: StackState, entries: Sequence[AppEntry]) -> None:
+    """Store entries that no other command has changed since they were planned."""
+    if not entries:
         return
-    is_admin = await context.is_admin()
-    unapproved = (*_list_derived(stack.variables, values), *untrusted) if is_admin else tuple(values)
-    changes = VariableChanges(values=dict(values), unapproved=unapproved)
 
-    def change(old: AppVariables) -> AppVariables:
-        for name, value in values.items():
-            if old.values.get(name) not in {stack.variables.values.get(name), value}:
-                raise Conflict(f"another command has changed the variables of {stack.name}: deploy again")
-        return apply_changes(old, changes)
+    def build_change(old: App) -> AppChange:
+        changed = {entry.key for entry in old.list_differences(stack.variables)}
+        if any(entry.key in changed and not entry.is_same(old.entries.get(entry.key)) for entry in entries):
+            raise Conflict(f"another command has changed the variables of {stack.name}: deploy again")
+        return AppChange(put=tuple(entries))
 
-    await update_variables(context.client, stack.name, change, is_admin=is_admin)
-    stored = AppVariables(values={name: value for name, value in values.items() if value is not None})
-    for request in stored.requests:
-        context.output.print_to_stderr(f"attaching {request.name} to {stack.name}")
-    if stored.environment:
-        context.output.print_to_stderr(f"setting {', '.join(stored.environment)}")
+    await update_app(context.client, stack.name, build_change)
+    for entry in entries:
+        if isinstance(entry, AttachmentRequest):
+            context.output.print_to_stderr(f"attaching {entry.name} to {stack.name}")
+    if names := [entry.name for entry in entries if isinstance(entry, Variable)]:
+        context.output.print_to_stderr(f"setting {', '.join(dict.fromkeys(names))}")
 
 
-def _list_derived(stored: AppVariables, values: Mapping[str, str | None]) -> tuple[str, ...]:
+def _with_values(app: App, values: Mapping[str, str]) -> App:
+    """Return an application with new values for some of its variables, which keep their trust."""
+    return replace(app, variables=tuple(replace(old, value=values.get(old.name, old.value)) for old in app.variables))
+
+
+def _list_derived(stored: App, values: Mapping[str, str | None]) -> tuple[str, ...]:
     """Return the entries that extend an unapproved value, or contain an unapproved port. A setup approves neither."""
-    port = stored.values.get(PUBLISHED_PORT) if PUBLISHED_PORT in stored.unapproved else None
+    port = stored.environment.get(PUBLISHED_PORT) if PUBLISHED_PORT in stored.unapproved else None
     return tuple(x for x, value in values.items() if x in stored.unapproved or (port and f":{port}" in (value or "")))
 
 
-def _without_approval(item: SetupItem, stored: AppVariables) -> SetupItem:
+def _without_approval(item: SetupItem, stored: App) -> SetupItem:
     """Return the item without its own command, if that would approve a value that a setup leaves unapproved."""
     return item._replace(remedy="") if item.is_automatic and _list_derived(stored, item.values) else item
 

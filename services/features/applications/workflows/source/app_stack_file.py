@@ -49,12 +49,12 @@ from swarmbus.kit.model.workloads.app_variables import (
 )
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.confinement import confine_native_processes
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.operations.variables_record import fetch_variables, with_used_variables
 from swarmbus.releases.workflows.planning.providers import StackState
-from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.file import StackFile, with_used_variables
 
 _NO_LOCAL_DOCKER = "the docker command is not installed on this computer, and --build cluster is not set"
 
@@ -92,7 +92,7 @@ async def find_stack_file(
         found = define_manifest_app(manifest)
     elif found is None or (not is_native and await asyncio.to_thread(needs_other_language, directory, found.programs)):
         no_docker = "" if is_offline else await _explain_no_docker(context, existing)
-        env = {} if is_offline else (await fetch_variables(context.client, name)).environment
+        env = {} if is_offline else (await fetch_app(context.client, name)).environment
         has_packages = bool(env.get(PYTHON_PACKAGE_CHANGES, "").strip())
         again = HintScope(has_default_name=name == default_stack_name(directory)).format_deploy_command(name)
         with hints_for_app(name, again):
@@ -108,7 +108,7 @@ async def find_stack_file(
         found = found._replace(programs={**found.programs, **retained})
     variable = None if is_offline else await _fetch_release_command(context, name, found, existing)
     if is_preview and variable is None:
-        stored = await fetch_variables(context.client, name)
+        stored = await fetch_app(context.client, name)
         checked = await asyncio.to_thread(without_remote_release, directory, name, found, manifest, stored)
         found, manifest = checked
     app, declared = await asyncio.to_thread(add_declared_commands, directory, name, found, manifest, variable)
@@ -128,8 +128,8 @@ async def _fetch_release_command(
     Raises PermissionDenied if an operator's command would get access to the host. Planning checks this too, but it
     follows the build, and ``deploy --print`` plans nothing.
     """
-    stored = await fetch_variables(context.client, app)
-    value = stored.values.get(RELEASE_COMMAND)
+    stored = await fetch_app(context.client, app)
+    value = stored.environment.get(RELEASE_COMMAND)
     if value == REDACTED_VALUE:
         context.output.print_to_stderr(f"warning: {RELEASE_COMMAND} is omitted, because your role cannot read it")
         return None
@@ -157,10 +157,10 @@ async def apply_app_manifest(
 ) -> StackFile:
     """Return the stack with the variables and the volumes of the application's manifest, and report what is ignored."""
     manifest, is_first, label = await fetch_adoption(context, directory, file.name, existing)
-    stored = await fetch_variables(context.client, file.name)
-    already_set = stored.values
-    file = with_used_variables(file, stored, (each.name for each in manifest.variables))
-    if stored.values.get(RELEASE_COMMAND) and has_stack_file:
+    stored = await fetch_app(context.client, file.name)
+    already_set = stored.environment
+    file = with_used_variables(file, already_set, (each.name for each in manifest.variables))
+    if stored.environment.get(RELEASE_COMMAND) and has_stack_file:
         context.output.print_to_stderr(
             f"warning: {RELEASE_COMMAND} is ignored, because the application has a stack file; define a job named "
             f"{RELEASE} there, and run `swarmctl env unset {file.name} {RELEASE_COMMAND}`"

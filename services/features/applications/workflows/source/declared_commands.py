@@ -16,9 +16,9 @@ from swarmbus.features.applications.detection.needs.detection import detect_need
 from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
 from swarmbus.features.applications.detection.procfile import BUILD, PROCFILE, DeclaredCommands, read_build_command
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
+from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND
-from swarmbus.operations.variables_record import AppVariables
 from swarmbus.releases.core.database_needs import DatabaseKind
 
 
@@ -29,7 +29,7 @@ def define_manifest_app(manifest: AppManifest) -> AppDefinition:
 
 
 def without_remote_release(
-    directory: Path, app: str, found: AppDefinition, manifest: AppManifest, stored: AppVariables
+    directory: Path, app: str, found: AppDefinition, manifest: AppManifest, stored: App
 ) -> tuple[AppDefinition, AppManifest]:
     """Return a preview's definition and manifest, without a release line that may reach a database elsewhere."""
     if not manifest.release or RELEASE in found.programs:
@@ -39,7 +39,7 @@ def without_remote_release(
     is_remote = any(map(has_remote_url, (manifest.release, *env.values()))) or any(
         is_remote_address(env[name]) for name in hosts
     )
-    if not is_remote and not stored.requests:  # Without a database of its own, the code may have a default address.
+    if not is_remote and not stored.attachments:  # Without a database of its own, the code may have a default address.
         needs = detect_needs(directory / manifest.root, found.programs)
         replaced = {each.kind for each in needs.databases} & {each.kind for each in manifest.databases}
         is_remote = bool({*needs.remote_kinds} - replaced - {DatabaseKind.REDIS})

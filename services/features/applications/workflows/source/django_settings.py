@@ -25,12 +25,12 @@ from swarmbus.features.applications.detection.procfile import find_packages_proc
 from swarmbus.features.applications.detection.source_tree import find_source_files
 from swarmbus.features.applications.workflows.checks.settings_check import parse_probe_output
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.chosen_port import find_site
 from swarmbus.operations.confinement import confine_native_processes
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.operations.variables_record import AppVariables
 from swarmbus.releases.workflows.planning.build import SourceBuild
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import StackFile
@@ -45,7 +45,7 @@ class _MissingOutput(Exception):
 async def fetch_django_needs(
     context: Context,
     file: StackFile,
-    stored: AppVariables,
+    stored: App,
     declared: AppNeeds,
     state: AppState,
     options: DeployOptions,

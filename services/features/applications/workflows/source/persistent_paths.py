@@ -23,12 +23,9 @@ from swarmbus.kit.model.storage.app_directories import (
 )
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.persistent_paths import build_mount, list_volume_paths
+from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import Context
-from swarmbus.operations.variables_record import (
-    fetch_variables,
-    with_used_variables,
-)
-from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.file import StackFile, with_used_variables
 
 
 async def apply_persistent_paths(
@@ -40,8 +37,9 @@ async def apply_persistent_paths(
     """
     names = {each.annotations.name for each in file.services}
     deployed = sorted({*list_volume_paths(each.spec) for each in existing if each.name in names})
-    variables = await fetch_variables(context.client, file.name)
-    file, value = with_used_variables(file, variables, [PERSISTENT_PATHS]), variables.values.get(PERSISTENT_PATHS, "")
+    variables = await fetch_app(context.client, file.name)
+    file = with_used_variables(file, variables.environment, [PERSISTENT_PATHS])
+    value = variables.environment.get(PERSISTENT_PATHS, "")
     stored = [f"{each}/" for each in deployed] if value == REDACTED_VALUE else value.split(",")
     entries = parse_paths(PERSISTENT_PATHS, (*stored, *file.persistent_paths))
     services = (_with_paths(file, each, entries) if is_app_process(each) else each for each in file.services)

@@ -128,7 +128,7 @@ async def _with_address(
         url=f"{address.scheme}://{replace(address, is_http=True).authority}{address.path.rstrip('/')}",
         chosen_port=chosen,
         has_named_host=bool(list_hostnames(ingress)),
-        domains=stack.variables.settings.domains,
+        domains=stack.variables.hosts,
     )
 
 

@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from typing import Final
-
-import msgspec
 
 from swarmbus.kit.model.networking.ingress import WILDCARD
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.setting_entries import format_derived_key, parse_settings
 
 HOSTS_WITH_PORT: Final = frozenset({"SERVER_NAME", "MAIN_SITE_HOSTS"})
 """The variables that are compared with the whole Host header, as Flask does."""
@@ -20,7 +16,7 @@ _URL: Final = re.compile(r"https?://(?P<authority>(?P<host>\[.*?\]|[^/:]+)(?P<po
 
 
 class Derivation(Value, frozen=True, kw_only=True):
-    """How a variable was derived. It is stored in the variables record."""
+    """How a variable was derived."""
 
     template: str = "{host}"
     """Repeated items of a list are dropped, so ``{host} {host}`` selects spaces as its separator."""
@@ -40,9 +36,6 @@ class Derivation(Value, frozen=True, kw_only=True):
         items = (*_fill(template, name, url).split(separator) for url in (self.url, *urls))
         text = separator.join(dict.fromkeys(items))
         return f"[{text}]" if is_json else text
-
-    def to_entry(self, name: str) -> dict[str, str]:
-        return {format_derived_key(name): msgspec.json.encode(self).decode()}
 
     def move_to(self, url: str, *, is_named: bool) -> Derivation:
         """Return the derivation for the site's new address. Another route to the same port isn't a new address."""
@@ -64,14 +57,3 @@ def _fill(template: str, name: str, url: str) -> str:
     # Lists of allowed hosts write a wildcard as a leading dot.
     host = _split_url(url)["authority" if name in HOSTS_WITH_PORT else "host"].removeprefix("*")
     return template.replace("{host}", host).replace("{url}", url)
-
-
-def read_derivations(entries: Mapping[str, str]) -> dict[str, Derivation]:
-    """Return the stored derivation of each variable that still has the value that it yields."""
-    settings, found = parse_settings(entries), {}
-    for name, text in settings.derived.items():
-        with suppress(msgspec.DecodeError):
-            stored = msgspec.json.decode(text, type=Derivation)
-            if entries.get(name) in {stored.render(name, settings.domains), stored.render(name, ())}:
-                found[name] = stored
-    return found

@@ -1,0 +1,1 @@
+"""The record of an application, and the specs that are derived from it."""
