@@ -30,11 +30,12 @@ from swarmbus.features.applications.cluster_builds.source_jobs import (
     start_source_job,
 )
 from swarmbus.features.applications.core.build_hints import hints_for_app
-from swarmbus.features.applications.core.build_inputs import collect_values, hash_arguments, record_variables
+from swarmbus.features.applications.core.build_inputs import collect_values, record_variables
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
 from swarmbus.kit.model.releases.build_records import BuildVariables
 from swarmbus.kit.model.text import format_names
 from swarmbus.operations.context import Context
+from swarmbus.releases.core.build_arguments import hash_arguments
 from swarmbus.releases.workflows.planning.build import NodeImage, PackagedApp, SourceBuild, SourceBuildsPart
 from swarmbus.releases.workflows.stack.versions import choose_image_tag
 from swarmbus.spec.stack.build import ImageBuildOptions

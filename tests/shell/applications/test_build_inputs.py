@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import hashlib
 import io
 import json
 import re
@@ -11,7 +12,7 @@ import shlex
 import tarfile
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import chdir, suppress
+from contextlib import chdir, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -31,6 +32,7 @@ from swarmbus.features.applications.cli.push import Push
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, get_hints
+from swarmbus.kit.messages.idempotency import Sequence
 from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.apps.app import AppChange, Variable
 from swarmbus.kit.model.apps.derivations import Derivation
@@ -258,6 +260,33 @@ def test_promotion_takes_no_argument_or_setting_of_source(with_site: Test, setti
         with pytest.raises(NeedsRebuild):
             await swarmctl(site.blog, "promote staging blog")
         assert await site.snapshot() == before
+
+    with_site(test)
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "is_allowed"),
+    [("VITE_MODE", "ab", False), ("API", (OLD, NEW), False), ("API", (NEW, NEW), True), ("COMMIT", "ab", True)],
+)
+def test_promotion_compares_addresses_among_arguments_of_dockerfile(
+    with_site: Test, monkeypatch: pytest.MonkeyPatch, name: str, values: Sequence[str], is_allowed: bool
+) -> None:
+    async def build(_: object, __: object, request: Any) -> Any:
+        request.log.add("built")
+        digest = f"sha256:{hashlib.sha256(request.names[0].encode()).hexdigest()}"
+        return tuple(f"127.0.0.1:4250/{image}" for image in request.names), RegistryImage(digest=digest)
+
+    monkeypatch.setattr(planning, "_build_with_docker", build)
+
+    async def test(site: Site) -> None:
+        for app, value in zip(("blog", "staging"), values, strict=True):
+            web = {"build": {"context": ".", "args": {name: value}}, "deploy": {**QUICK, "replicas": 0}}
+            stack = json.dumps({"services": {"web": web}})
+            site.git.commit({"stack.yaml": stack, "Dockerfile": "FROM scratch\n"})
+            await site.deploy(app, build="local")
+        with nullcontext() if is_allowed else pytest.raises(NeedsRebuild, match=f"its own build for {name}"):
+            await swarmctl(site.blog, "promote staging blog")
+        assert len(await site.blog.client.releases.list("blog")) == 1 + is_allowed
 
     with_site(test)
 

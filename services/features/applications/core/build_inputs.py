@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -10,6 +9,7 @@ from swarmbus.kit.model.releases.build_records import BuildVariables
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
+from swarmbus.releases.core.build_arguments import hash_variable
 
 FRONT_END_PREFIXES: Final = (
     "EXPO_PUBLIC_", "GATSBY_", "NEXT_PUBLIC_", "NG_APP_", "NUXT_ENV_", "NUXT_PUBLIC_", "PUBLIC_", "REACT_APP_", "VITE_",
@@ -42,16 +42,11 @@ def list_changed_inputs(built: BuildVariables, values: Values) -> list[str]:
     return sorted(name for name in names if built.digests.get(name, "") not in _hash_values(name, values))
 
 
-def hash_arguments(arguments: Iterable[tuple[str, str]]) -> dict[str, str]:
-    return {name: _hash_values(name, {name: [value]})[0] for name, value in arguments}
-
-
 def list_changed_arguments(built: BuildVariables, other: BuildVariables) -> list[str]:
     """Return the build arguments that determine an image, and that another application's build had otherwise."""
     changed = {name for name, _ in built.arguments.items() ^ other.arguments.items()}
-    return sorted(name for name in changed if name in built.digests or name.startswith(built.prefixes))
+    return sorted(name for name in changed if name in built.digests or name.startswith(FRONT_END_PREFIXES))
 
 
 def _hash_values(name: str, values: Values) -> list[str]:
-    texts = (f"{name}={each}".encode(errors="surrogateescape") for each in values.get(name, ()))
-    return [hashlib.sha256(each).hexdigest()[:32] for each in texts] or [""]
+    return [hash_variable(name, value) for value in values.get(name, ())] or [""]

@@ -18,7 +18,6 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
-from swarmbus.features.applications.core.build_inputs import hash_arguments
 from swarmbus.features.applications.core.promotion import with_build
 from swarmbus.features.applications.git.commit_deploy import CommitSource, Pusher, open_commit
 from swarmbus.features.applications.git.repository import GitError, run_git
@@ -40,6 +39,7 @@ from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.apps import fetch_app, with_pending_changes
 from swarmbus.operations.context import CallbackReporter, Context, fetch_cluster_time
 from swarmbus.operations.stacks import list_app_processes, list_stack_expiries
+from swarmbus.releases.core.build_arguments import hash_arguments
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.releases.workflows.planning.planner import plan_stack
@@ -156,7 +156,7 @@ def _has_arguments(file: StackFile, specs: Sequence[ServiceSpec], records: Mappi
         builds = filter(None, (file.builds.get(spec.annotations.name) for spec in owners))
         if any(hash_arguments(build.args) != built.arguments for build in builds):
             return False
-    return not any(build.dockerfile for build in file.builds.values())  # Nothing records their arguments.
+    return not any(build.dockerfile for build in file.builds.values())  # Nothing records their build secrets.
 
 
 async def _is_deployed_directory(context: Context, origin_label: str, options: DeployOptions) -> bool:

@@ -50,10 +50,15 @@ class NeedsRebuild(FailedPrecondition):
         self.names = names
 
 
+def _group_by_image(specs: Iterable[ServiceSpec]) -> dict[str, list[ServiceSpec]]:
+    """Return the processes that run each uploaded image, by its digest."""
+    images = ((spec.task.container.image, spec) for spec in specs if not is_unscheduled_job(spec))
+    return dict(group_values((split_image(image)[2], spec) for image, spec in images if is_in_builtin_registry(image)))
+
+
 def group_by_build(specs: Iterable[ServiceSpec]) -> dict[str, list[ServiceSpec]]:
     """Return the processes that run each built directory, by image digest. A Dockerfile receives no variables."""
-    native = ((x.task.container.image, x) for x in specs if x.task.driver == "process" and not is_unscheduled_job(x))
-    return dict(group_values((split_image(image)[2], x) for image, x in native if is_in_builtin_registry(image)))
+    return _group_by_image(spec for spec in specs if spec.task.driver == "process")
 
 
 async def fetch_build_records(context: Context, app: str, specs: Sequence[ServiceSpec]) -> dict[str, BuildRecord]:
@@ -61,7 +66,7 @@ async def fetch_build_records(context: Context, app: str, specs: Sequence[Servic
 
     Operators can store any record. For an admin-only process, theirs neither replaces an admin's nor selects secrets.
     """
-    digests = group_by_build(specs).keys() - {""}
+    digests = _group_by_image(specs).keys() - {""}
     if not (found := await context.client.releases.list_builds(app, digests) if digests else ()):
         return {}
     is_protected = any(map((await fetch_admin_only(context, specs)).describe, specs))
@@ -126,7 +131,7 @@ async def check_promoted_inputs(
     context: Context, source: str, target: str, build: Sequence[ServiceSpec], promoted: Sequence[ServiceSpec]
 ) -> list[BuildRecord]:
     """Return the records of the promoted images. Raises NeedsRebuild unless they suit the target's variables."""
-    if not group_by_build(promoted):
+    if not _group_by_image(promoted):
         return []
     records = await fetch_build_records(context, source, build)
     own = (await fetch_app(context.client, target)).environment
@@ -153,7 +158,7 @@ def _share_process(
     """Return whether the images of two applications run the same process type."""
 
     def list_types(record: BuildRecord, owners: Sequence[ServiceSpec]) -> set[str]:
-        return {x.annotations.name.removeprefix(get_spec_stack(x)) for x in group_by_build(owners)[record.digest]}
+        return {x.annotations.name.removeprefix(get_spec_stack(x)) for x in _group_by_image(owners)[record.digest]}
 
     return not list_types(one, specs).isdisjoint(list_types(other, other_specs))
 

@@ -48,7 +48,7 @@ class BuildRecord(Value, frozen=True, kw_only=True):
     input_digest: str = ""
     """The digest of the files and settings from which the image was last built, if they are known."""
     variables: BuildVariables | None = None
-    """None if they are unknown, or if the image was built from a Dockerfile."""
+    """None if they are unknown."""
 
     def unpack_log(self) -> str:
         return mask_secrets(_decompress(self.packed_log).decode(errors="replace"))

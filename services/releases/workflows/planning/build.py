@@ -35,6 +35,7 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.images import push
 from swarmbus.operations.images.docker_command import build_image
 from swarmbus.operations.images.platforms import choose_image_platform
+from swarmbus.releases.core.build_arguments import record_dockerfile_arguments
 from swarmbus.releases.workflows.stack.build_history import BuildLogs, fetch_input_digests, fetch_pins
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.build import DockerfileOptions, ImageBuildOptions
@@ -290,16 +291,18 @@ async def _build_with_docker(context: Context, output: TextIO | None, build: Doc
 def pack_builds(file: StackFile, programs: Programs, logs: BuildLogs) -> list[BuildRecord]:
     """Return a record for each image that has a log. The file's services must have the uploaded images."""
     images = {file.builds.get(each.annotations.name): each.task.container.image for each in file.services}
-    return [
-        replace(
-            pack_build(digest, log.text, app.pins, is_trusted=app.is_trusted, input_digest=log.input_digest),
-            variables=app.variables,
-        )
-        if (app := programs.get(build))
-        else pack_build(digest, log.text, {}, input_digest=log.input_digest)
-        for build, log in logs.items()
-        if log.text and (digest := image_names.split_image(images[build])[2])
-    ]
+    records = []
+    for build, log in logs.items():
+        if not (digest := log.text and image_names.split_image(images[build])[2]):
+            continue
+        if app := programs.get(build):
+            record = pack_build(digest, log.text, app.pins, is_trusted=app.is_trusted, input_digest=log.input_digest)
+            variables = app.variables
+        else:
+            record = pack_build(digest, log.text, {}, input_digest=log.input_digest)
+            variables = record_dockerfile_arguments(build.dockerfile.args if build.dockerfile else ())
+        records.append(replace(record, variables=variables))
+    return records
 
 
 async def _upload_app(context: Context, packed: PackagedApp, name: str) -> tuple[str, RegistryImage]:
