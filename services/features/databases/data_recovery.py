@@ -29,7 +29,6 @@ from swarmbus.features.volume_backups.core.data_items import (
 )
 from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX
 from swarmbus.features.volume_backups.workflows.cluster_copies import SourceReader, check_listing, open_listings
-from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecoveryPart
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, Object, Service
@@ -40,7 +39,7 @@ from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context
 
-_KIND: Final = "database"
+DATABASE_KIND: Final = "database"
 _DAMAGED_COPIES_MAX: Final = 5
 
 
@@ -63,7 +62,7 @@ def _list_saved(objects: Sequence[Object]) -> list[SavedDatabase]:
     return [SavedDatabase(each, server, services) for server, each in recovery_points.list_saved_databases(services)]
 
 
-async def _list_items(
+async def list_database_items(
     context: Context, objects: Sequence[Object], sources: Sequence[RecoverySource], at: float | None
 ) -> list[DataItem]:
     saved = _list_saved(objects)
@@ -85,7 +84,7 @@ async def _build_item(search: _Search, others: Sequence[Database]) -> DataItem:
     name, found = database.name, None
     owned = (server, search.saved.archiver, *remote_backup.list_jobs(services, name))
     item = DataItem(
-        kind=_KIND,
+        kind=DATABASE_KIND,
         name=name,
         service_ids=tuple(each.id for each in owned if each is not None),
         volumes=tuple(VolumeKey(engine="", name=x) for x in definitions.list_instance_volumes(database.instance)),
@@ -224,7 +223,7 @@ class _Search:
         )
 
 
-async def _recover_item(
+async def recover_database_item(
     context: Context, item: DataItem, objects: Sequence[Object], node_id: NodeId, *, is_rehearsal: bool
 ) -> RecoveredItem:
     details, copy = msgspec.json.decode(item.details, type=_Details), None
@@ -250,6 +249,3 @@ async def _recover_item(
         error.add_note(f"if no copy can be restored: {_suggest_replacement(saved.database)}")
         raise
     return RecoveredItem(as_of=as_of, warnings=(*details.warnings, *warnings))
-
-
-PART: Final = DataRecoveryPart(kind=_KIND, list_items=_list_items, recover_item=_recover_item)

@@ -11,8 +11,8 @@ import pytest
 
 from swarmbus.client.client import Client
 from swarmbus.features.volume_backups.core.data_items import RecoveredItem
-from swarmbus.features.volume_backups.data_recovery import PART
 from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources
+from swarmbus.features.volume_backups.workflows.volume_recovery import list_volume_items, recover_volume
 from swarmbus.kit.model.objects import Object
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.process.volume_backups.test_volume_backup_destinations import run_volume_command, secret
@@ -44,15 +44,15 @@ async def recover_volumes(node: SwarmNode, objects: Sequence[Object]) -> list[Re
     async with Client(node.control_socket) as client:
         context, results = Context(client, CallbackReporter(None)), []
         node_id = (await client.nodes.get("n1")).id
-        for item in await PART.list_items(context, objects, await fetch_cluster_sources(context), None):
+        for item in await list_volume_items(context, objects, await fetch_cluster_sources(context), None):
             assert (item.problem, item.required_bytes > 0) == (None, True)
-            first = asyncio.create_task(PART.recover_item(context, item, objects, node_id, is_rehearsal=False))
+            first = asyncio.create_task(recover_volume(context, item, objects, node_id, is_rehearsal=False))
             while not first.done() and all(x.name != f"restore-{item.name}" for x in await client.services.list()):
                 pass
             assert first.cancel(), first.result()
-            results.append(await PART.recover_item(context, item, objects, node_id, is_rehearsal=False))
+            results.append(await recover_volume(context, item, objects, node_id, is_rehearsal=False))
             assert results[-1].as_of == item.as_of
-            assert not (await PART.recover_item(context, item, objects, node_id, is_rehearsal=False)).as_of
+            assert not (await recover_volume(context, item, objects, node_id, is_rehearsal=False)).as_of
         return results
 
 

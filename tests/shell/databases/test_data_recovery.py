@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.backup import split_into_batches
 from swarmbus.features.databases.core import history, specs
 from swarmbus.features.databases.core.remote_copies import build_copy_tags, format_periods_tag
-from swarmbus.features.databases.data_recovery import PART
+from swarmbus.features.databases.data_recovery import list_database_items, recover_database_item
 from swarmbus.features.databases.records import Database, EmptyOrigin, Operation, Unfinished
 from swarmbus.features.databases.task_contract import UNRECOVERABLE_EXIT_CODE, Period
 from swarmbus.features.databases.workflows import (
@@ -112,7 +112,7 @@ def list_items(
     items: list[DataItem] = []
 
     async def collect(context: Context) -> None:
-        items.extend(await PART.list_items(context, objects, sources or (FIRST,), at))
+        items.extend(await list_database_items(context, objects, sources or (FIRST,), at))
 
     (cluster or Cluster()).run(collect)
     return {each.name: each for each in items}
@@ -126,7 +126,7 @@ def recover(cluster: Cluster, objects: Sequence[Object], item: DataItem, *, at_w
         checkpoint=type(None),
         result=RecoveredItem,
         describe=lambda _: OperationScope(title="", subjects=(), timeout_s=1.0),
-        run=lambda context, x, _: PART.recover_item(context, x, objects, "n1", is_rehearsal=False),
+        run=lambda context, x, _: recover_database_item(context, x, objects, "n1", is_rehearsal=False),
     )
 
     async def run(context: Context) -> None:

@@ -19,6 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmbus.features.databases.data_recovery import DATABASE_KIND, list_database_items, recover_database_item
 from swarmbus.features.recovery.core.catalog import INACTIVE_S, SavedCluster, select_cluster
 from swarmbus.features.recovery.core.plan import RecoveryPlan, plan_recovery
 from swarmbus.features.recovery.core.plan_placement import assign_nodes, list_usable_nodes
@@ -62,9 +63,8 @@ from swarmbus.features.recovery.workflows.state_store import (
 from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
 from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ClusterDestination, collect_overrides
 from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot, DataItem, RecoverySource
-from swarmbus.features.volume_backups.workflows.recovery_parts import DataRecoveryPart
+from swarmbus.features.volume_backups.workflows.volume_recovery import list_volume_items, recover_volume
 from swarmbus.kit.errors import AlreadyExists, DataLoss, FailedPrecondition, NotFound, SwarmError, get_hints
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Object, Secret, Service
@@ -91,6 +91,17 @@ ITEM_ATTEMPTS_MAX: Final = 2
 """How often an item is tried while the storage is reachable. The first failure may be from a short outage."""
 USAGE_WAIT_S: Final = 30
 RUN_AGAIN: Final = "fix the cause, and run the same command again to continue the recovery"
+_LIST_ITEMS: Final = {VOLUME_KIND: list_volume_items, DATABASE_KIND: list_database_items}
+"""Each returns the items of a saved state, with their newest copies at or before a time.
+
+It writes nothing to the sources, and needs no restored object. If the storage is unreachable or rejects the credentials,
+it raises a SwarmError, and doesn't select an older source.
+"""
+_RECOVER_ITEM: Final = {VOLUME_KIND: recover_volume, DATABASE_KIND: recover_database_item}
+"""Each restores an item that has no problem on a node, or raises a SwarmError. It can be repeated after any failure.
+
+The images and every object but the services must be restored, and the item's services adapted to this cluster.
+"""
 
 
 class Checkpoint(Value, frozen=True, kw_only=True):
@@ -139,7 +150,6 @@ class _Recovery:
     def __init__(self, context: Context, request: RecoveryRequest, journal: Journal[Checkpoint]) -> None:
         self._context, self._client, self._request, self._journal = context, context.client, request, journal
         self._checkpoint = journal.checkpoint or Checkpoint()
-        self._parts: dict[str, DataRecoveryPart] = {}
         self._saving = asyncio.Lock()
 
     async def run(self) -> Progress:
@@ -192,8 +202,6 @@ class _Recovery:
         if (settings := await fetch_settings(context)) is None:
             raise FailedPrecondition("the cluster has no recovery kit: run `swarmctl backup recover KIT`")
         self._settings, self._destination = settings, await get_destination(context, settings)
-        # Importing the workflows takes long enough to delay heartbeats.
-        self._parts = {each.kind: each for each in await asyncio.to_thread(load_parts, DataRecoveryPart)}
         clusters = [x for x in await list_clusters(context, self._destination) if x.id != settings.cluster_id]
         if len(clusters) > 1 and not (stored or request).cluster_id:
             clusters = [await self._measure_activity(each) for each in clusters]
@@ -229,7 +237,9 @@ class _Recovery:
         except DataLoss:  # Its data can't be found, and can be as new as its next state would have been.
             return replace(cluster, data_at=cluster.written_at + INACTIVE_S)
         source = RecoverySource(destination=await get_destination(self._context, self._settings, cluster.id))
-        listings = await _finish_all(x.list_items(self._context, objects, [source], None) for x in self._parts.values())
+        listings = await _finish_all(
+            list_items(self._context, objects, [source], None) for list_items in _LIST_ITEMS.values()
+        )
         times = [each.meta.created_at for each in objects if isinstance(each, Cluster)]
         for settings in filter(None, (decode_record(each, Settings) for each in objects)):
             times += (each.until for each in settings.predecessors[:1])
@@ -265,7 +275,9 @@ class _Recovery:
         context, at, sources = self._context, self._request.at, await self._list_sources()
         if is_first:  # The lost hosts' clocks may have been ahead of this one.
             sources[0] = replace(sources[0], until=None)
-        listings = await _finish_all(x.list_items(context, self._objects, sources, at) for x in self._parts.values())
+        listings = await _finish_all(
+            list_items(context, self._objects, sources, at) for list_items in _LIST_ITEMS.values()
+        )
         return [*each for each in listings]
 
     async def _select_items(self, *, is_first: bool) -> None:
@@ -400,7 +412,7 @@ class _Recovery:
             return replace(result, problem=item.problem.text, remedy=str(item.problem.remedy))
         for _ in range(ITEM_ATTEMPTS_MAX):
             try:
-                done = await self._parts[item.kind].recover_item(
+                done = await _RECOVER_ITEM[item.kind](
                     self._context, item, objects, entry.node_id, is_rehearsal=self._request.is_rehearsal
                 )
             except DamagedSnapshot as error:
@@ -430,7 +442,7 @@ class _Recovery:
         locations = [each.destination.to for each in sources]
         if item.source is None or not (older := sources[locations.index(item.source.destination.to) + 1 :]):
             return None
-        found = await self._parts[item.kind].list_items(self._context, self._objects, older, self._request.at)
+        found = await _LIST_ITEMS[item.kind](self._context, self._objects, older, self._request.at)
         return next((each for each in found if each.name == item.name and each.snapshot_id), None)
 
     async def _restore_services(self, plan: RecoveryPlan) -> None:

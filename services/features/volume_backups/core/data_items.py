@@ -59,7 +59,7 @@ class DataItem(Value, frozen=True, kw_only=True):
     """A volume or a database, with either its selected copy or a problem."""
 
     kind: str
-    """The ``DataRecoveryPart.kind`` that restores it."""
+    """``volume`` or ``database``, which selects the workflow that restores it."""
     name: str
     """Unique within the kind."""
     service_ids: tuple[ServiceId, ...] = ()
