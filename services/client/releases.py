@@ -7,11 +7,15 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from swarmbus.client.connection import ControlConnection
+from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages import releases
+from swarmbus.kit.model.previous_release.nodes import build_outdated_manager_error
 from swarmbus.kit.model.previous_release.unknown_fields import ignore_unknown_field
 from swarmbus.kit.model.releases.build_records import BuildRecord, format_builds
 from swarmbus.kit.model.releases.records import Release, ReleasePlan
 from swarmbus.kit.model.syntax.image_names import split_image
+
+_NEWER_PLAN_FIELDS = tuple(f"StartReleaseRequest.plan.{name}" for name in ("drops_protections", "is_partial", "change"))
 
 
 class Releases:
@@ -31,13 +35,16 @@ class Releases:
 
     async def start(self, plan: ReleasePlan) -> Release:
         """Start a release on the leader. ``deploy_stack`` builds the plan and calls this."""
-        if plan.drops_protections:
-            with ignore_unknown_field("StartReleaseRequest.plan.drops_protections"):
-                return await self._start(plan)
-        return await self._start(replace(plan, drops_protections=False))
-
-    async def _start(self, plan: ReleasePlan) -> Release:
-        return (await self._connection.create(releases.START_RELEASE, releases.StartReleaseRequest(plan=plan))).release
+        request = releases.StartReleaseRequest(plan=plan, reads_apps=True)
+        try:
+            return (await self._connection.create(releases.START_RELEASE, request)).release
+        except InvalidArgument as error:
+            if not error.has_unknown_field("StartReleaseRequest.reads_apps", *_NEWER_PLAN_FIELDS):
+                raise
+        if plan.is_partial or plan.change:
+            raise build_outdated_manager_error(plan.stack)
+        request = releases.StartReleaseRequest(plan=replace(plan, drops_protections=False))
+        return (await self._connection.create(releases.START_RELEASE, request)).release
 
     async def report_rejection(self, stack: str, *, is_handled: bool = False) -> None:
         """Record that a deployment was rejected or superseded, so that the next rollback changes nothing.

@@ -82,17 +82,24 @@ def import_app(app: str, configs: Iterable[Object], record: Resource | None) -> 
         return record
     old = decode_app(record)
     # If a manager returned to 0.5.0 after a change, it had no config, and its new one lacks the other entries.
-    spec = encode_app(app, (old if old.revision else App()).apply(_convert(entries)))
+    data = tuple(current[-1].spec.annotations.labels.get("swarmctl.data", "").split())
+    spec = encode_app(app, (old if old.revision else App()).apply(replace(_convert(entries), retained_data=data)))
     return Resource(id=ResourceId(f"app-{current[-1].id}"), spec=spec) if record is None else replace(record, spec=spec)
+
+
+def detach(record: Resource) -> Resource:
+    """Return a record that outlasts its config."""
+    app = decode_app(record)
+    return record if app.revision else replace(record, spec=encode_app(get_app_name(record), replace(app, revision=1)))
 
 
 def replace_config(stored: Object, backup: Collection[Object]) -> Object:
     """Return the application's record in place of each of its configs in a backup."""
-    if not (isinstance(stored, Config) and get_config_revision(stored)):
+    if not (isinstance(stored, Config | Resource) and (get_config_revision(stored) or get_app_name(stored))):
         return stored
     app = get_stack_name(stored)
     record = next((other for other in backup if isinstance(other, Resource) and get_app_name(other) == app), None)
-    return import_app(app, backup, record) or stored
+    return detach(imported) if (imported := import_app(app, backup, record)) else stored
 
 
 def _read_config(config: Config) -> _Entries | None:

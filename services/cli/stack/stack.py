@@ -34,6 +34,7 @@ from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
 from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.apps.app import AppChange
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.retained_objects import (
@@ -47,7 +48,7 @@ from swarmbus.kit.model.storage.local_volumes import can_mount_volume, find_loca
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, expiry_record_name
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
-from swarmbus.operations.apps import fetch_app
+from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.context import fetch_cluster_time
 from swarmbus.operations.stacks import (
     list_secrets_and_configs,
@@ -422,6 +423,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     has_record = bool((await fetch_app(context.client, stack)).entries)
     if not (services or others or retained or has_release or has_record) and end is None:
         raise NotFound(f"there is no stack {stack!r}")
+    if has_record and end is None:  # If the record can't change, fail before anything is removed.
+        await store_app_change(context.client, stack, AppChange())
     has_retained = any(noun == "service" for noun, _ in retained)
     keeps_variables = (end is None or has_retained) and await prepare_removal(
         context, stack, services, has_retained=has_retained

@@ -40,6 +40,7 @@ from swarmbus.dispatcher.core.local_volumes.warnings import collect_volume_warni
 from swarmbus.dispatcher.core.permissions.logins import check_login_change
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
+from swarmbus.dispatcher.shell.migration import prepare_app_change
 from swarmbus.dispatcher.shell.requests import RequestProcessor, describe_caller, empty_reply
 from swarmbus.dispatcher.shell.sign_ins import SignInApi
 from swarmbus.dispatcher.shell.standalone_containers import StandaloneContainerApi
@@ -72,7 +73,6 @@ from swarmbus.kit.model.objects import (
     Task,
     Volume,
 )
-from swarmbus.kit.model.previous_release.nodes import build_outdated_manager_error
 from swarmbus.kit.model.states import Availability, Role
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.state.redaction import redact_cluster, without_payload, without_secrets
@@ -124,11 +124,10 @@ class ControlApi:
         return list_apps(self._state, request.name, find_user(self._state, context.caller.addr))
 
     async def _update_app(self, context: Context, request: UpdateAppRequest) -> Empty:
+        await prepare_app_change(self._requests, context, request.stack)
         fresh_id = self._requests.runtime.ids.new("app")
 
         def evaluate() -> RequestResult:
-            if self._requests.has_outdated_manager:
-                raise build_outdated_manager_error(request.stack)
             return update_app(self._state, request, find_user(self._state, context.caller.addr), fresh_id)
 
         await self._requests.change(context, evaluate)

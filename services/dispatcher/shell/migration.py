@@ -21,9 +21,11 @@ from swarmbus.dispatcher.core.base.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.apps import plan_imports
 from swarmbus.dispatcher.shell.controller_part import Controller
 from swarmbus.dispatcher.shell.requests import RequestProcessor
+from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.objects import SpecVersion
+from swarmbus.kit.model.previous_release.nodes import build_outdated_manager_error
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Op, build_update_op
@@ -57,10 +59,17 @@ class StoreMigration(Controller):
         while find_cluster(state, "").migrated < len(steps.STEPS):
             await asyncio.sleep(CHECK_S)
             checks = 0 if self._requests.leader.raft is None or self._requests.has_outdated_manager else checks + 1
-            is_due = checks >= CHECKS_BEFORE_RECORD
-            if is_due or not self._is_converted:
-                await self.convert(is_final=is_due)
-            if is_due and self._is_converted:
+            if checks >= CHECKS_BEFORE_RECORD:
+                await self.finish()
+            elif not self._is_converted:
+                await self.convert()
+
+    async def finish(self) -> None:
+        """Convert the store for the last time, and record that, after which no manager can return to 0.5.0."""
+        state = self._requests.state
+        if find_cluster(state, "").migrated < len(steps.STEPS):
+            await self.convert(is_final=True)
+            if self._is_converted:
                 await self._write([[build_update_op(replace(find_cluster(state, ""), migrated=len(steps.STEPS)))]])
 
     async def _write(self, transactions: list[list[Op]]) -> bool:
@@ -82,6 +91,14 @@ class StoreMigration(Controller):
             cause = str(error)
         self._log.warning("cannot migrate an object; retrying later", table=ops[0].table, id=ops[0].id, cause=cause)
         return False
+
+
+async def prepare_app_change(requests: RequestProcessor, context: Context, app: str) -> None:
+    """Make sure that no manager of 0.5.0, which would deploy an application without its record, can lead again."""
+    await requests.leader.ensure_leader(context.remaining_s)
+    if requests.has_outdated_manager:
+        raise build_outdated_manager_error(app)
+    await StoreMigration(requests).finish()
 
 
 def plan_migration(state: StoreState) -> list[list[Op]]:

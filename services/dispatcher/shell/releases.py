@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.releases import control as rules
 from swarmbus.dispatcher.core.releases import stored_builds
 from swarmbus.dispatcher.core.releases.stored_holds import save_status
 from swarmbus.dispatcher.shell.controller_part import ControllerDependencies
+from swarmbus.dispatcher.shell.migration import prepare_app_change
 from swarmbus.dispatcher.shell.requests import describe_caller
 from swarmbus.dispatcher.shell.stored_work import (
     EVENTS_PER_REPLY_MAX,
@@ -33,7 +34,6 @@ from swarmbus.kit.messages.releases import ReleaseEvent
 from swarmbus.kit.messages.runner import JobRequest
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Resource, Service
-from swarmbus.kit.model.previous_release.nodes import build_outdated_manager_error
 from swarmbus.kit.model.releases.canary_results import CanaryCheck, CheckOutcome, CheckResult
 from swarmbus.kit.model.releases.records import (
     Release,
@@ -115,8 +115,8 @@ class ReleaseController(StoredWorkController[ReleaseEvent]):
         requests, state = self._requests, self._state
         await requests.readable(stale=False, remaining_s=context.remaining_s)
         self._check_can_run()
-        if request.plan.change and requests.has_outdated_manager:
-            raise build_outdated_manager_error(request.plan.stack)
+        if request.plan.change:
+            await prepare_app_change(requests, context, request.plan.stack)
         if request.plan.rotations and requests.has_outdated_manager:
             raise InvalidArgument.at(messages.ROTATIONS_FIELD, UNKNOWN_FIELD)  # As the next leader, it would skip them.
         start = partial(rules.start_release, state, request, requests.runtime.ids.new("release"))

@@ -26,6 +26,8 @@ class StartReleaseRequest(Order, frozen=True, kw_only=True):
 
     plan: ReleasePlan
     request_id: str = ""
+    reads_apps: bool = False
+    """Set by every client but that of 0.5.0, which plans as if an application had no record."""
 
 
 class ReportRejectionRequest(Order, frozen=True, kw_only=True):

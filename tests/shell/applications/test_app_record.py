@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import json
+import random
 from collections import deque
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.client.client import send_order
 from swarmbus.dispatcher.core.control.apps import plan_imports, read_app
 from swarmbus.dispatcher.core.control.quotas import set_quota
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Unimplemented
 from swarmbus.kit.messages.apps import LIST_APPS, UPDATE_APP, AppList
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.redaction import redact_for_role
+from swarmbus.kit.messages.releases import START_RELEASE, StartReleaseRequest
 from swarmbus.kit.model.apps.app import (
     App,
     AppChange,
@@ -28,18 +32,22 @@ from swarmbus.kit.model.apps.app import (
 from swarmbus.kit.model.apps.derivations import Derivation
 from swarmbus.kit.model.apps.stored import decode_app, get_app_name
 from swarmbus.kit.model.extensions import APPS_KIND
-from swarmbus.kit.model.objects import Config
+from swarmbus.kit.model.objects import Config, Meta
+from swarmbus.kit.model.previous_release.nodes import build_outdated_manager_error
 from swarmbus.kit.model.quotas import Quota, QuotaLimits
-from swarmbus.kit.model.releases.records import ReleasePlan
+from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseState
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import get_app_variables
-from swarmbus.kit.state.transaction import create
+from swarmbus.kit.state.tables import with_meta
+from swarmbus.kit.state.transaction import build_remove_op, create
 from swarmbus.migrations.app_records import import_app
+from swarmbus.migrations.steps import upgrade_objects
 from swarmbus.operations.apps import fetch_app, fetch_apps, store_app_change
-from tests.shell.applications.test_app_releases import deploy, process
+from swarmbus.releases.workflows.rollout import rollout, undo
+from tests.shell.applications.test_app_releases import deploy, process, set_mode
 from tests.shell.applications.test_app_variables import server as server
 from tests.shell.applications.test_app_variables import with_client
 from tests.shell.releases.test_releases import Blog, acting_as, render
@@ -168,7 +176,17 @@ def test_record_counts_toward_quota(run: Any) -> None:
 def test_migration_converts_each_entry_and_keeps_config_until_it_is_final(run: Any) -> None:
     async def test(blog: Blog) -> None:
         unapproved = ["A", "@database/db/MAIN//DB_KEY"]
-        blog.swarm.write(create(build_config(10, values=OLD_ENTRIES, unapproved=unapproved, unchanged=["A"])))
+        blog.swarm.write(
+            create(
+                build_config(
+                    10,
+                    {**ADMIN_LABEL, "swarmctl.data": "/ db-"},
+                    values=OLD_ENTRIES,
+                    unapproved=unapproved,
+                    unchanged=["A"],
+                )
+            )
+        )
         blog.swarm.write(create(build_config(9, values={"OLD": "1"})))
         expected = App(
             variables=(
@@ -178,10 +196,11 @@ def test_migration_converts_each_entry_and_keeps_config_until_it_is_final(run: A
             domains=(Domain(host="b.example", position=2), Domain(host="a.example", position=10)),
             maintenance=Maintenance(),
             attachments=(replace(REQUEST, unapproved_templates=("DB_KEY",)),),
+            retained_data=("/", "db-"),
         )
         assert await fetch_app(blog.client, "blog") == migrate(blog) == expected
         assert count_configs(blog) == 2
-        assert (migrate(blog, is_final=True), count_configs(blog)) == (expected, 0)
+        assert (migrate(blog, is_final=True), count_configs(blog)) == (replace(expected, revision=1), 0)
 
     run(test)
 
@@ -231,3 +250,74 @@ def test_old_leader_is_read_but_not_changed(server: ControlServer) -> None:
     assert with_client(lambda client: fetch_app(client, "blog")).environment == {"A": "1"}
     with pytest.raises(FailedPrecondition, match="while a manager runs version"):
         with_client(lambda client: store_app_change(client, "blog", AppChange.of_variables({"A": "2"})))
+
+
+def test_application_removed_under_returned_old_leader_stays_removed(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        blog.swarm.write(create(build_config(1, values={"A": "1"})))
+        migrate(blog)
+        backup = [blog.state.configs["c1"], *filter(get_app_name, blog.state.resources.values())]
+        blog.swarm.write(build_remove_op(blog.state.configs["c1"]))
+        assert not migrate(blog).entries
+        (restored,) = {each.id: each for each in upgrade_objects(backup)}.values()
+        blog.swarm.write(create(with_meta(restored, Meta())))
+        assert migrate(blog).environment == {"A": "1"}
+
+    run(test)
+
+
+def test_first_change_ends_period_in_which_old_manager_can_return(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1"))
+        assert not blog.state.cluster.migrated
+        await set_mode(blog, "a")
+        assert blog.state.cluster.migrated
+
+    run(test)
+
+
+def test_release_of_old_client_is_rejected_because_it_lacks_entries(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await store_app_change(blog.client, "blog", AppChange(put=(REQUEST,)))
+        with pytest.raises(FailedPrecondition, match="upgrade swarmctl"):
+            await send_order(blog.client, START_RELEASE, StartReleaseRequest(plan=ReleasePlan(stack="blog")))
+
+    run(test)
+
+
+def test_failed_change_restores_services_even_if_record_cannot_change(
+    run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(undo, "store_app_change", AsyncMock(side_effect=build_outdated_manager_error("blog")))
+
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1"))
+        monkeypatch.setattr(rollout, "apply_service_step", reject_second_step(rollout.apply_service_step))
+        await blog.deploy(render(web=process("v1"), worker=process("v1")), check_path=None)
+        with pytest.raises(InvalidArgument):
+            await set_mode(blog, "a")
+        assert not get_app_variables(blog.spec("web"))
+        assert (await blog.outcomes())[-1] is ReleaseState.FAILED
+
+    run(test)
+
+
+def reject_second_step(apply: Any) -> Any:
+    async def reject(context: Any, step: Any, *arguments: Any, **options: Any) -> Any:
+        if step.name == "blog_worker" and get_app_variables(step.spec):
+            raise InvalidArgument("rejected")
+        return await apply(context, step, *arguments, **options)
+
+    return reject
+
+
+def test_small_change_is_released_beside_large_variables(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        values = {f"V{number}": random.Random(number).randbytes(87_000).hex()[:116_000] for number in range(5)}
+        await store_app_change(blog.client, "blog", AppChange.of_variables(values))
+        plan = ReleasePlan(stack="blog", is_partial=True, change=AppChange.of_variables({"V0": "1"}))
+        release = await blog.client.releases.start(plan)
+        recorded = (await blog.client.releases.get("blog", release.number)).plan
+        assert recorded.previous_app.environment.keys() == {"V0"}
+
+    run(test)

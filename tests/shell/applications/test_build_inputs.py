@@ -162,8 +162,7 @@ def test_changed_input_rebuilds_deployed_commit(with_site: Test, line: str, expe
 def test_rollback_restores_variables_that_its_build_contains(with_site: Test) -> None:
     async def test(site: Site) -> None:
         await site.deploy(variables=f"SITE={OLD}")
-        await swarmctl(site.blog, f"set blog SITE={NEW}")
-        await swarmctl(site.blog, "set --stage blog OTHER=1")
+        await swarmctl(site.blog, f"set blog SITE={NEW} OTHER=1")
         for number, value in ("1", OLD), ("2", NEW):
             await site.blog.roll_back(number)
             stored = (await fetch_app(site.blog.client, "blog")).environment

@@ -92,16 +92,21 @@ def _write_record(state: StoreState, record: Resource) -> Op:
 
 
 def plan_imports(state: StoreState, *, is_final: bool) -> list[list[Op]]:
-    """Return a transaction for each application that has a config of 0.5.0. ``is_final`` also removes the configs."""
-    transactions = []
-    for name in sorted({get_stack_name(x) for x in state.configs.values() if app_records.get_config_revision(x)}):
+    """Return the transactions that make the records follow the configs of 0.5.0. ``is_final`` removes the configs."""
+    names = {get_stack_name(config) for config in state.configs.values() if app_records.get_config_revision(config)}
+    transactions = [
+        [build_remove_op(record)]  # A leader of 0.5.0 has removed the application.
+        for record in filter(get_app_name, state.resources.values())
+        if get_app_name(record) not in names and not decode_app(record).revision
+    ]
+    for name in sorted(names):
         existing = _find_record(state, name)
-        if (record := app_records.import_app(name, state.configs.values(), existing)) is None:
-            continue
-        ops = [] if record is existing else [_write_record(state, record)]
-        if is_final:
-            ops += map(build_remove_op, app_records.list_configs(state.configs.values(), name))
-        transactions += [ops] if ops else []
+        record = app_records.import_app(name, state.configs.values(), existing)
+        if record is not None and is_final:
+            configs = app_records.list_configs(state.configs.values(), name)
+            transactions.append([_write_record(state, app_records.detach(record)), *map(build_remove_op, configs)])
+        elif record is not None and record is not existing:
+            transactions.append([_write_record(state, record)])
     return list(filter(None, (_declare_kind(state), *transactions))) if transactions else []
 
 

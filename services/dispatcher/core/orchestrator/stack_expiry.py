@@ -41,6 +41,7 @@ from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volum
 from swarmbus.kit.model.workloads.stack_expiry import LEFT, StackEnd, expires_with_stack, parse_expiry_record
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
+from swarmbus.migrations.app_records import get_config_revision
 
 REMOVED_MAX: Final = 100
 """The maximum number of objects to remove in one transaction. The rest are removed in later transactions."""
@@ -206,6 +207,7 @@ def _find_unused_stack_objects(
             and expiry.includes(_get_labels(config))
             and config.id not in payloads
             and config.name.lower() not in error_pages
+            and not (get_config_revision(config) and _has_data(view, expiry.stack))
         ):
             yield config
     if not expiry.group and not _has_data(view, expiry.stack):

@@ -32,11 +32,13 @@ from swarmbus.dispatcher.core.releases.sharing import finish_sharing, with_share
 from swarmbus.dispatcher.core.releases.verified_targets import with_verified_targets
 from swarmbus.kit.errors import (
     Details,
+    FailedPrecondition,
     InvalidArgument,
     NotFound,
     PermissionDenied,
     ResourceExhausted,
     Unavailable,
+    Unimplemented,
 )
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.apps import UpdateAppRequest
@@ -47,7 +49,6 @@ from swarmbus.kit.messages.releases import (
     StartReleaseRequest,
 )
 from swarmbus.kit.model.actors import split_actor
-from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.derived_ids import derive_object_id
 from swarmbus.kit.model.extensions import RELEASE_KIND
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
@@ -139,7 +140,10 @@ def start_release(
     _check_active_limit(plan, earlier, operator)
     plan = plan if operator is None else without_known_logins(state, replace(plan, sharing=None))
     plan = with_verified_targets(plan, earlier, operator)
-    plan = replace(plan, previous_app=read_app(state, plan.stack) if plan.change else App())
+    app = read_app(state, plan.stack)
+    if app.entries and not request.reads_apps:
+        raise FailedPrecondition(f"this client would drop the variables and settings of {plan.stack}: upgrade swarmctl")
+    plan = replace(plan, previous_app=app.limit_to(plan.change))
     app_ops: tuple[Op, ...] = ()
     if plan.change:  # The change of a full release is only checked here.
         app_ops = update_app(
@@ -155,6 +159,8 @@ def start_release(
         state, plan, replace(release, changes=_summarize(state, plan)), user.public_key if user else b""
     )
     record = replace(record, allocated_ports=rollback_targets.collect_allocated_ports(state, plan.stack, earlier))
+    if plan.change and _measure(record) + sum(len(op.object) for op in app_ops) > _RECORD_BYTES_MAX:
+        raise Unimplemented("the release and its change don't fit in one transaction")
     if _measure(record) > _RECORD_BYTES_MAX:
         raise InvalidArgument.at("plan", f"is larger than {PACKED_PLAN_BYTES_MAX} bytes after compression")
     created = []

@@ -154,7 +154,7 @@ class App(Value, frozen=True, kw_only=True):
     retained_data: tuple[str, ...] = ()
     """After ``stack rm``, the starts of the names of the volumes that the removed services had."""
     revision: int = 0
-    """The number of changes that the leader has stored."""
+    """Increases with each change. It is 0 without a record, or while the record is a copy of a config of 0.5.0."""
 
     @property
     def entries(self) -> dict[EntryKey, AppEntry]:
@@ -221,6 +221,10 @@ class App(Value, frozen=True, kw_only=True):
             put=tuple(own[key] for key in by_key if key in own),
             remove=tuple(entry for key, entry in by_key.items() if key not in own),
         )
+
+    def limit_to(self, change: AppChange | None) -> App:
+        """Return only the entries that a change replaces or removes."""
+        return App().apply(self.select(change.entries if change else ()))
 
     def list_differences(self, other: App) -> list[AppEntry]:
         """Return the entries that only one of two versions has, or that differ in more than who set them."""

@@ -178,7 +178,7 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
     change: AppChange | None = None
     """A partial release stores this in the transaction that records it, and any other only if it succeeds."""
     previous_app: App = App()
-    """With a change, the application when the release started. The leader sets this."""
+    """The entries that the change replaces, as they were when the release started. The leader sets this."""
     undoes: tuple[int, ...] = ()
     """For a rollback that keeps the code, the numbers of the partial releases that it undoes."""
     timeout_s: float | None = None

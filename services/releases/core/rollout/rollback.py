@@ -235,7 +235,8 @@ def judge_rollback(
         f"{name} is back at the version of release {number}, which was never verified"
         for name, number in unverified.items()
     )
-    if remaining or missing or unverified or not is_running:
+    is_change_left = plan.is_partial and bool(status.warnings)  # The warnings are the rejected parts of the rollback.
+    if remaining or missing or unverified or is_change_left or not is_running:
         return ReleaseState.FAILED, warnings
     if plan.is_partial and plan.change:
         out.append(Note(f"the variables of {plan.stack} are unchanged"))

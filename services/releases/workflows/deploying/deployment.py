@@ -399,9 +399,10 @@ class Deployment:
         )
         started = await self._submit(plan)
         if started is None:
-            plan = replace(plan, previous_app=await fetch_app(context.client, plan.stack))
+            app = await fetch_app(context.client, plan.stack)
+            plan = replace(plan, previous_app=app.limit_to(plan.change))
             if plan.is_partial and plan.change:
-                await store_app_change(context.client, plan.stack, plan.change, plan.previous_app.revision)
+                await store_app_change(context.client, plan.stack, plan.change, app.revision)
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
         else:
             self.number = started.number

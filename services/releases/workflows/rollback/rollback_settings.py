@@ -20,6 +20,7 @@ from swarmbus.kit.model.releases.partial_releases import list_changes_since, lis
 from swarmbus.kit.model.releases.records import Release, ReleasePlan, ReleaseState
 from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.storage.app_directories import PERSISTENT_PATHS, get_entry_path
+from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.workloads.persistent_paths import list_volume_paths
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale
 from swarmbus.kit.model.workloads.service_size import is_same_size, with_size_of
@@ -121,9 +122,10 @@ async def roll_back_settings(
 
 
 async def restore_build_inputs(context: Context, history: Sequence[Release], number: int) -> AppChange | None:
-    """Return the change that undoes the variables for which an application was rebuilt after a release, if any."""
+    """Return the change that undoes the build inputs for which an application was rebuilt after a release, if any."""
     app = history[0].stack
     current = earlier = await fetch_app(context.client, app)
+    images = [*release.images.values() for release in history if release.number == number]
     for release in reversed(history):
         if release.number <= number or release.is_partial or release.state is not ReleaseState.SUCCEEDED:
             continue
@@ -131,8 +133,18 @@ async def restore_build_inputs(context: Context, history: Sequence[Release], num
         if plan is not None and plan.change is not None:
             changed_since = {entry.key for entry in earlier.list_differences(earlier.apply(plan.change))}
             undone = (entry for entry in plan.change.entries if entry.key not in changed_since)
-            earlier = earlier.apply(plan.previous_app.select(entry for entry in undone if isinstance(entry, Variable)))
+            earlier = earlier.apply(plan.previous_app.select(undone))
+            images += release.images.values()
     differences = earlier.list_differences(current)
+    digests = {split_image(image)[2] for image in images} - {""}
+    builds = await context.client.releases.list_builds(app, digests) if differences else ()
+    inputs = [build.variables for build in builds if build.variables]
+    differences = [
+        entry
+        for entry in differences
+        if isinstance(entry, Variable)
+        and any(entry.name in built.digests or entry.name.startswith(built.prefixes) for built in inputs)
+    ]
     return earlier.select(differences).made_by(is_admin=await context.is_admin()) if differences else None
 
 

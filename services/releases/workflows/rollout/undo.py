@@ -45,9 +45,9 @@ async def undo_steps(
 ) -> tuple[tuple[Service, ...], tuple[str, ...]]:
     """Undo the selected steps. Return the services to wait for, and the reason for each step that was rejected."""
     note = context.output.print_to_stderr
-    await _restore_variables(context, plan)
+    rejections = await _restore_variables(context, plan)
     current = {each.name: each for each in await list_stack_services(context, plan.stack)}
-    restored, rejections = [], []
+    restored = []
     # Without services, the user has removed the stack, unless the release and its rollback removed them all.
     has_stack = bool(current) or all(
         step.spec is None or (step.old is None and step.name in status.undone) for step in plan.steps[: status.applied]
@@ -91,10 +91,17 @@ async def _restore_replacements(
             context.output.print_to_stderr(f"warning: cannot create {service.name}: {error}")
 
 
-async def _restore_variables(context: Context, plan: ReleasePlan) -> None:
+async def _restore_variables(context: Context, plan: ReleasePlan) -> list[str]:
+    """Return the reason if that is rejected, which must not keep the services from their rollback."""
     if plan.is_partial and plan.undo:
         context.output.print_to_stderr(f"restoring the previous variables of {plan.stack}")
-        await store_app_change(context.client, plan.stack, plan.undo)
+        try:
+            await store_app_change(context.client, plan.stack, plan.undo)
+        except SwarmError as error:
+            if is_transient(error):
+                raise
+            return [f"the change stays stored: {error}"]
+    return []
 
 
 async def _undo_unless_changed(
