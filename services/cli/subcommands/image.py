@@ -31,12 +31,12 @@ if TYPE_CHECKING:
     ),
 )
 async def _push_image(context: Context, flags: argparse.Namespace) -> None:
-    from swarmbus.operations.images.push import choose_push_stack, push_image  # noqa: PLC0415 - image store tasks don't need it
+    from swarmbus.operations.images.push import choose_push_stack, name_stored_image, push_image  # noqa: PLC0415 - image store tasks don't need it
 
     (name,), found = await push_image(
         context, flags.image, stack=flags.stack or await choose_push_stack(context, flags.image)
     )
-    context.output.print_line(with_digest(name, found.digest))
+    context.output.print_line(await name_stored_image(context, with_digest(name, found.digest)))
 
 
 def _add_listening_ports(parser: CommandParser) -> None:

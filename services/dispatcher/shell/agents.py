@@ -310,7 +310,7 @@ class AgentStreams:
         node = NodeId(context.caller.node_id)
         self._rules.check_session(node, request.session_id)
         wake_up = self.wake_ups.add()
-        builder = AssignmentsBuilder(node, self._state, self._watcher.get_task_for_agent)
+        builder = AssignmentsBuilder(node, self._state, self._watcher.get_task_for_agent, self.images.index.locate)
         self._builders.setdefault(node, {})[wake_up] = builder
         try:
             while True:

@@ -47,7 +47,7 @@ class ImageLookupBroker(NodeQuestionBroker[ImageResult]):
         logins = list_lookup_logins(self._state, user, request.image, request.stack, request.registry_auth) or ("",)
         question = ImageQuestion(
             question_id=self._new_id(),
-            image=request.image,
+            image=self._agents.images.index.locate(request.image),
             registry_auth=logins[0],
             other_auths=logins[1:],
             checks_registry=user is not None and may_resolve_locally(request.image),

@@ -6,7 +6,7 @@ from swarmbus.kit.model.value import Value
 
 
 class NeededImageList(Value, frozen=True, kw_only=True):
-    """The images of everything that can still start a task, named as in their specs."""
+    """The images of everything that can still start a task, named as nodes pull them."""
 
     current: tuple[str, ...] = ()
     rollback: tuple[str, ...] = ()

@@ -49,6 +49,7 @@ from swarmbus.kit.messages.images import RegistryImage, StoreTask
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.previous_release.nodes import can_lead_with_previous_release
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Platform, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import LogStream
@@ -56,6 +57,10 @@ from swarmbus.kit.model.syntax import image_names
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.workloads.restarts import OWN_RECOVERY_S
 from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND, StoreOperation, build_store_ports
+from swarmbus.kit.model.workloads.store_addresses import (
+    locate_image,
+    map_store_addresses,
+)
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -215,6 +220,23 @@ async def upload_image(
     return target.port, digest
 
 
+async def name_stored_image(context: Context, located: str) -> str:
+    """Return the name to put in specs for an image that was uploaded. ``located`` has the store's address and a digest.
+
+    An image keeps a name with a port while a service has it, because another name would replace that service's tasks.
+    """
+    services = await context.client.services.list()
+    addresses = map_store_addresses(services)
+    address, _, path = located.partition("/")
+    for image in sorted(service.spec.task.container.image for service in services):
+        is_same_store = image_names.parse_registry_host(locate_image(image, addresses)) == address
+        if is_same_store and image_names.get_store_key(image) == image_names.get_store_key(located):
+            return f"{image_names.parse_registry_host(image)}/{path}"
+    if any(map(can_lead_with_previous_release, await context.list_nodes())):
+        return located
+    return image_names.without_store_port(located)
+
+
 async def copy_image_to_stack(context: Context, image: str, stack: str) -> str:
     """Copy an uploaded image to a stack's part of the store, within the cluster, and return its reference there.
 
@@ -224,6 +246,7 @@ async def copy_image_to_stack(context: Context, image: str, stack: str) -> str:
     if not image_names.is_in_builtin_registry(image) or image_names.find_image_stack(image) == stack:
         return image
     target, copies, failure = await _open_stack_store(context, stack), 0, ""
+    image = locate_image(image, map_store_addresses(await context.client.services.list()))
     # The order is that of ``upload_image``, so that the next upload finds these layers.
     for task in sorted(target.tasks, key=lambda each: each.node_id)[: 1 + REPLICATION_ATTEMPTS_MAX]:
         try:
@@ -242,7 +265,8 @@ async def copy_image_to_stack(context: Context, image: str, stack: str) -> str:
         raise FailedPrecondition(f"cannot copy {image_names.format_image(image)} to stack {stack} on {failure}")
     repository, tag, digest = image_names.split_image(image)
     path = repository.split("/", 2 if image_names.find_image_stack(image) else 1)[-1]
-    return f"{build_cluster_image_reference(f'{path}:{tag}', target.port, stack)}@{digest}"
+    name = build_cluster_image_reference(f"{path}:{tag}", target.port, stack)
+    return await name_stored_image(context, f"{name}@{digest}")
 
 
 async def copy_image_to_cluster(context: Context, image: str) -> None:
@@ -253,7 +277,7 @@ async def copy_image_to_cluster(context: Context, image: str) -> None:
     target = await _open_cluster_store(context)
     local = _find_local_image_store(context.client.socket, target.tasks)
     task = _order_tasks(target.tasks, None if local is None else local[0].node_id)[0]
-    name, _, digest = image_names.split_image(image)
+    name, _, digest = image_names.split_image(locate_image(image, map_store_addresses(())))
     port, _, repository = name.partition(":")[2].partition("/")
     fetch = target._replace(peers_port=int(port)).build_command(StoreOperation.FETCH, digest)
     code, _, output = await context.client.exec.run(task.id, (*fetch, "--repository", repository))

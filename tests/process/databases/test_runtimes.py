@@ -20,6 +20,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.specs import Mount, NetworkAttachmentConfig
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.syntax.image_names import without_store_port
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL
 from swarmbus.operations.packages.downloads import CACHE_VARIABLE, MIRROR_VARIABLE
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
@@ -114,7 +115,7 @@ class Cluster(NamedTuple):
         )
         container = replace(
             spec.task.container,
-            image=resolve_runtime_image(POSTGRES, stack),
+            image=without_store_port(resolve_runtime_image(POSTGRES, stack)),
             mounts=tuple(mounts),
             isolation="confined" if stack else "process",
             labels={ADVISORY_READ_ONLY_LABEL: "true"},
@@ -144,7 +145,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         first.state_dir.parent.chmod(0o711)  # Without a sandbox, tasks reach their volumes through this directory.
         found = Cluster(hosts, swarm, first, directory)
         try:
-            assert found.upload(first.control_socket)[-1] == resolve_runtime_image(POSTGRES)
+            assert found.upload(first.control_socket)[-1] == without_store_port(resolve_runtime_image(POSTGRES))
             yield found
         finally:
             with first.client() as admin:
@@ -168,7 +169,7 @@ def test_operator_runtime_is_installed_for_its_stack_and_runs_confined(cluster: 
     credential = str(cluster.directory / "shop.credential")
     cluster.manager.swarmctl("user", "create", "shop", "--role", "operator", "--stack", "shop", "--output", credential)
     cluster.manager.swarmctl("network", "create", "--driver", "overlay", "private")
-    assert cluster.upload(credential, "shop")[-1] == resolve_runtime_image(POSTGRES, "shop")
+    assert cluster.upload(credential, "shop")[-1] == without_store_port(resolve_runtime_image(POSTGRES, "shop"))
     cluster.run_script("shop_first", INITIALIZE, "n1", stack="shop")
     script = f'{READ}\nif touch "$SOURCE/written"; then exit 1; fi'
     cluster.run_script("shop_copy", script, "n1", source="shop_first", stack="shop")
@@ -182,7 +183,7 @@ def test_later_node_without_sandbox_gets_runtime_from_cluster(cluster: Cluster, 
     second.start().wait_log("native processes have no sandbox")
     cluster.wait_for_image_store("n2")
     offline = {CACHE_VARIABLE: str(tmp_path / "cache"), MIRROR_VARIABLE: (tmp_path / "absent").as_uri()}
-    assert cluster.upload(second.control_socket, env=offline) == [resolve_runtime_image(POSTGRES)]
+    assert cluster.upload(second.control_socket, env=offline) == [without_store_port(resolve_runtime_image(POSTGRES))]
     cluster.run_script("second", INITIALIZE, "n2")
     cluster.run_script("second-copy", READ, "n2", source="second")
 

@@ -48,7 +48,7 @@ def test_pushed_image_runs_only_in_its_own_stack(tmp_path: Path) -> None:
         run_as("site", "stack", "deploy", "-c", "stack.yaml", "site")
         assert "BUILT=yes" in run_as("site", "exec", "site_web", "env")
         image = run_as("site", "image", "push", docker_engine.IMAGE)
-        assert image.startswith("127.0.0.1:4252/site/swarmbus-test:busybox@sha256:")
+        assert image.startswith("stacks.swarmbus.internal/site/swarmbus-test:busybox@sha256:")
         assert "only to the images of shop" in run_as(
             "shop", "image", "push", "--stack", "site", docker_engine.IMAGE, code=7
         )

@@ -47,6 +47,7 @@ from swarmbus.kit.model.syntax.image_names import (
     encode_stack_name,
 )
 from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND, StoreOperation, build_stack_store_spec
+from swarmbus.kit.model.workloads.store_addresses import FORMER_PORTS
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.images.push import build_image_store_spec
@@ -57,8 +58,8 @@ OPERATOR = User(name="otto", role=UserRole.OPERATOR, public_key=b"o" * 32, ends_
 CI = replace(OPERATOR, name="ci", stacks=("pr-*", "site"))
 DIGEST = f"sha256:{'ab' * 32}"
 STORE = Service(id="store", spec=build_stack_store_spec())
-CLUSTER_STORE = Service(id="cluster", spec=build_image_store_spec())
-OWN_APP = f"127.0.0.1:4252/site/site-web:1@{DIGEST}"
+CLUSTER_STORE = Service(id="cluster", spec=FORMER_PORTS.write(build_image_store_spec(), (14250,)))
+OWN_APP = f"stacks.swarmbus.internal/site/site-web:1@{DIGEST}"
 
 
 # -- permissions
@@ -132,6 +133,10 @@ def test_operator_can_exec_only_image_store_commands_and_only_in_stack_image_sto
         f"127.0.0.1:4252/shop/web:1@{DIGEST}",
         f"127.0.0.1:4252/site/../shop/web:1@{DIGEST}",
         f"127.0.0.1:4252/site_x/web:1@{DIGEST}",
+        f"stacks.swarmbus.internal/shop/web:1@{DIGEST}",
+        f"stacks.swarmbus.internal/site/../shop/web:1@{DIGEST}",
+        f"images.swarmbus.internal/site/web:1@{DIGEST}",
+        f"127.0.0.1:14250/site/web:1@{DIGEST}",
         f"127.0.0.1:4250/site/web:1@{DIGEST}",
         f"localhost:4252/shop/web@{DIGEST}",
         f"node.example.org:04251/web@{DIGEST}",

@@ -33,9 +33,14 @@ class RecordKind[ValueT]:
 
     def read(self, view: StoreView, key: str) -> ValueT | None:
         """Return a record's value, which must not be modified, or None if it is missing or can't be decoded."""
-        if (found := self.find(view, key)) is not None:
+        found = self.find(view, key)
+        return None if found is None else self.decode(found)
+
+    def decode(self, record: Resource) -> ValueT | None:
+        """Like ``read``, for a record outside the store. Returns None for another kind."""
+        if record.spec.kind == self._name:
             with suppress(msgspec.DecodeError):
-                return self._decode(found.spec.payload)
+                return self._decode(record.spec.payload)
         return None
 
     def build(self, view: StoreView, key: str, value: ValueT) -> tuple[Extension | Resource, ...]:

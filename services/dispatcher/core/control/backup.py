@@ -92,6 +92,7 @@ from swarmbus.kit.model.workloads.spec_equivalence import (
     with_secret_versions_of,
 )
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
+from swarmbus.kit.model.workloads.store_addresses import FORMER_PORTS
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.kit.state.state import StateSnapshot, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, with_meta
@@ -255,7 +256,9 @@ class _PartRestore:
                 return
             case Service() if self._is_recovery and (own := self._state.services.get(obj.id)) is not None:
                 # The image store that a recovery needs first may have taken the name of a user's service.
-                if own.name != obj.name and is_system_service(own.spec):
+                # It also inherits the ports of the saved store.
+                is_changed = own.name != obj.name or FORMER_PORTS.read(own.spec) != FORMER_PORTS.read(obj.spec)
+                if is_changed and is_system_service(own.spec):
                     yield replace(own, spec=replace(own.spec, annotations=obj.spec.annotations), previous_spec=None)
             case _ if self._get(TABLE_OF[type(obj)], obj.id) is not None:
                 return

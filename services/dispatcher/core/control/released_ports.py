@@ -34,7 +34,7 @@ from swarmbus.kit.model.port_protections import (
     list_protections_lost_in_move,
 )
 from swarmbus.kit.model.specs import PortConfig
-from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.syntax.image_names import identify_repository
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create
@@ -112,7 +112,7 @@ def _list_released_ports(old: Service, ports: list[PortConfig], now: float) -> I
 
 
 def _get_repository(service: Service) -> str:
-    return split_image(service.spec.task.container.image)[0]
+    return identify_repository(service.spec.task.container.image)
 
 
 def _read(view: StoreView, key: str) -> tuple[ReleasedPort, ...]:

@@ -35,6 +35,10 @@ from swarmbus.kit.model.syntax.image_names import (
 )
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND, StoreOperation
+from swarmbus.kit.model.workloads.store_addresses import (
+    locate_image,
+    map_store_addresses,
+)
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, classify_system_task
 
 STORE_PORTS: Final = frozenset({CLUSTER_IMAGES_PORT, CLUSTER_IMAGES_PORT + 1, STACK_IMAGES_PORT, STACK_PEERS_PORT})
@@ -97,10 +101,11 @@ def find_foreign_images(user: User, images: Iterable[str], services: Collection[
     ``services`` are all services of the cluster. The problem is the same whether the image exists or not.
     """
     ports = STORE_PORTS | _find_cluster_store_ports(services)
+    addresses = map_store_addresses(services)
     for image in images:
         if matches_any_stack(find_image_stack(image), user.stacks):
             continue
-        host, _, port = parse_registry_host(image).rpartition(":")
+        host, _, port = parse_registry_host(locate_image(image, addresses)).rpartition(":")
         number = int(port) if port.isascii() and port.isdecimal() and len(port) < 256 else 0
         # Reject an image whose registry port belongs to one of the cluster's image stores, whatever the host name,
         # because any name may resolve to the node itself. On loopback, also reject the ports that are assigned to
@@ -133,16 +138,18 @@ def find_image_denial(spec: ServiceSpec, old: ServiceSpec | None, services: Coll
     # Trust only the images of process services. A container's image proves nothing, because an operator can set it to
     # any image.
     hosts = {f"127.0.0.1:{port}" for port in _find_cluster_store_ports(services)}
-    if image in collect_images(services, driver="process") or parse_registry_host(image) in hosts:
+    host = parse_registry_host(locate_image(image, map_store_addresses(services)))
+    if image in collect_images(services, driver="process") or host in hosts:
         return ""
     return f"{image} is not an application in one of the image stores"
 
 
 def find_registry_denial(image: str, services: Collection[Service]) -> str:
     """Return the reason that an operator can't direct a node's requests at an image's registry, or an empty string."""
-    host, port = split_registry(image)
+    host = split_registry(image)[0]
     if not is_local_host(host):
         return ""
+    port = split_registry(locate_image(image, map_store_addresses(services)))[1]
     ports = {CLUSTER_IMAGES_PORT, STACK_IMAGES_PORT, *_find_cluster_store_ports(services)}
     if host in {"127.0.0.1", "localhost"} and port in map(str, ports):
         return ""

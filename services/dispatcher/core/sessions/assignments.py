@@ -97,13 +97,20 @@ class _RefCounts:
 class AssignmentsBuilder:
     """Tracks the assignments that were sent to a node and those that are pending."""
 
-    def __init__(self, node: NodeId, view: StoreView, agent_view: Callable[[Task], Task] = lambda task: task) -> None:
+    def __init__(
+        self,
+        node: NodeId,
+        view: StoreView,
+        agent_view: Callable[[Task], Task] = lambda task: task,
+        locate_image: Callable[[str], str] = str,
+    ) -> None:
         """``agent_view`` returns the version of a task to send, which can differ from the stored task.
 
-        See ``connection_draining.py``.
+        See ``connection_draining.py``. ``locate_image`` returns the name by which the node pulls an image.
         """
         self.node = node
         self._agent_view = agent_view
+        self._locate_image = locate_image
         self._sent: dict[TaskId, _SentTaskState] = {}
         self._changed: dict[TaskId, Task | None] = {}
         self._templates: Counter[tuple[ServiceId, int]] = Counter()
@@ -195,7 +202,8 @@ class AssignmentsBuilder:
             spec = get_task_spec(view, task)
             if spec is not None and not self._templates[task.service_id, task.spec_version]:
                 size += len(encode_object(spec))
-                specs.append(spec)
+                container = replace(spec.task.container, image=self._locate_image(spec.task.container.image))
+                specs.append(replace(spec, task=replace(spec.task, container=container)))
             tasks.append(_build_assigned_task(view, task, spec))
             self._record_sent_task(task, spec, tasks[-1].login_ids)
         volumes, removed_volumes = self._collect_volume_changes(view)

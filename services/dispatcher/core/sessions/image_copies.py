@@ -147,7 +147,7 @@ class ImageCopies:
         # The report of a recent upload may still be due.
         is_lost = now - found.since >= REPORTS_DUE_S or any(key in each for each in self._declined.values())
         # A rollback to a version that still runs must be able to cancel an update.
-        if is_lost and image not in self._update(now).current and self._has_all_reports():
+        if is_lost and self.index.locate(image) not in self._update(now).current and self._has_all_reports():
             raise FailedPrecondition(
                 f"cannot roll back service {spec.annotations.name}, because no node stores its image "
                 f"{format_image(image)}: deploy that version from its source, or choose another release"

@@ -13,6 +13,10 @@ from swarmbus.kit.model.ids import ResourceId, ServiceId
 from swarmbus.kit.model.objects import Resource, Service, Task, get_stack_name
 from swarmbus.kit.model.workloads.build_tasks import is_build_task
 from swarmbus.kit.model.workloads.scaling import get_canary_status
+from swarmbus.kit.model.workloads.store_addresses import (
+    locate_image,
+    map_store_addresses,
+)
 from swarmbus.kit.model.workloads.system_tasks import ImageStore, StackImageStore, classify_system_task
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.view import StoreView
@@ -41,6 +45,7 @@ class NeededImageIndex:
         self._list: NeededImageList | None = None
         self.stores: dict[ServiceId, bool] = {}
         """The services of the image stores as of ``get_list``, each with whether it stores the images of stacks."""
+        self._addresses = map_store_addresses(())
 
     def on_store_event(self, event: ObjectChangeEvent) -> None:
         changed = event.object
@@ -51,14 +56,28 @@ class NeededImageIndex:
         elif isinstance(changed, Task) and (event.old is None or event.new is None or changed.status.state.terminal):
             self._changed_services.add(changed.service_id)
 
+    def locate(self, image: str) -> str:
+        """Return the name by which nodes pull an image."""
+        self._update_services()
+        return locate_image(image, self._addresses)
+
     def get_list(self) -> NeededImageList:
-        while self._changed_services:
-            self._update_service(self._changed_services.pop())
+        self._update_services()
         while self._changed_resources:
             self._update_resource(self._changed_resources.pop())
         if self._list is None:
             self._list = self._build_list()
         return self._list
+
+    def _update_services(self) -> None:
+        if not self._changed_services:
+            return
+        while self._changed_services:
+            self._update_service(self._changed_services.pop())
+        addresses = map_store_addresses(self._view.services[service_id] for service_id in sorted(self.stores))
+        if addresses != self._addresses:
+            self._addresses = addresses
+            self._list = None
 
     def _update_service(self, service_id: ServiceId) -> None:
         before = self._services.pop(service_id, None), self.stores.pop(service_id, None)
@@ -88,7 +107,9 @@ class NeededImageIndex:
         previous = {*each.previous for each in services} - failed
         previous.update(self._find_previous_versions(records))
         older = [image for each in records for _, image in each.images]
-        ordered = dict.fromkeys((*sorted(current), *sorted(previous), *older))
+        current = set(map(self.locate, current))
+        previous = set(map(self.locate, previous))
+        ordered = dict.fromkeys((*sorted(current), *sorted(previous), *map(self.locate, older)))
         size, listed, is_complete = 0, [], True
         for image in (each for each in ordered if 0 < len(each) <= NAME_LENGTH_MAX and each.isascii()):
             size += len(image) + 3

@@ -101,7 +101,7 @@ def name_runtime_image(runtimes: RuntimeChoices, stored: StoredLocks) -> str:
 def resolve_runtime_image(
     runtimes: RuntimeChoices, stack: str = "", *, stored: StoredLocks = _NO_LOCKS, port: int = 0
 ) -> str:
-    """Return the reference that ``ensure_runtime_image`` returns, without uploading anything. Raises InvalidArgument.
+    """Return the name by which nodes pull a runtime image, without uploading anything. Raises InvalidArgument.
 
     ``stack`` selects that stack's part of the image store. ``port`` is the store's port, if an admin has changed it.
     """

@@ -31,6 +31,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service
 from swarmbus.operations.context import Context
+from swarmbus.operations.images.push import name_stored_image
 from swarmbus.operations.images.runtime_upload import check_runtime_nodes, upload_locked_image
 from swarmbus.operations.stored.kinds import report_warning
 
@@ -191,4 +192,4 @@ async def _upload_runtimes(context: Context, runtimes: RuntimeChoices, stack: st
     check_runtime_nodes(await context.list_nodes(), image, title, _UPDATE_HINT)
     remedy = "" if _MAY_DOWNLOAD.get() else "`swarmctl db update NAME` uploads it"
     port = await upload_locked_image(context, image, locks, title, stack=stack, offline_remedy=remedy)
-    return resolve_runtime_image(runtimes, stack, stored=stored, port=port)
+    return await name_stored_image(context, resolve_runtime_image(runtimes, stack, stored=stored, port=port))

@@ -85,6 +85,10 @@ from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
+from swarmbus.kit.model.workloads.store_addresses import (
+    FORMER_PORTS,
+    list_store_ports,
+)
 from swarmbus.kit.model.workloads.system_tasks import (
     ImageStore,
     StackImageStore,
@@ -286,13 +290,24 @@ class _Planner:
                 if old.id != new.id and classify_system_task(old.spec) == classify_system_task(new.spec):
                     yield old, new
 
+    def _inherit_ports(self, store: Service) -> ServiceSpec:
+        """Return the spec of this cluster's store, with the ports that the names of saved images can have."""
+        current, *former = list_store_ports(store.spec)
+        for old, new in self._iter_image_stores():
+            if new.id == store.id:
+                former += list_store_ports(old.spec)
+        return FORMER_PORTS.write(store.spec, tuple(sorted(set(former) - {current})) or None)
+
     def _iter_foundation(self, cluster: Cluster) -> Iterator[_Group]:
         yield (cluster,)  # A rehearsal's pauses must precede the alerts.
         yield from ((each,) for each in self._nodes)
         taken = {each.name.lower() for each in _select(self._saved, Service) if not _is_image_store(each)}
-        for store in (each for each in self._own_stores if each.name.lower() in taken):
-            annotations = replace(store.spec.annotations, name=f"{store.name}-{store.id[:6]}")
-            yield (replace(store, spec=replace(store.spec, annotations=annotations)),)
+        for store in self._own_stores:
+            spec = self._inherit_ports(store)
+            if store.name.lower() in taken:
+                spec = replace(spec, annotations=replace(spec.annotations, name=f"{store.name}-{store.id[:6]}"))
+            if spec != store.spec:
+                yield (replace(store, spec=spec),)
         for obj in self._saved:
             is_later = is_user_resource(obj) or STARTED_VERSIONS.get_key(obj) or obj.id in self._expiries
             is_plain = isinstance(obj, Secret | Config | Network | Volume | Extension | Resource)
@@ -339,19 +354,13 @@ class _Planner:
         return replace(service, update_status=None)
 
     def _relink(self, service: Service) -> Service:
-        """Return a service that refers to the secrets, configs, and image stores that replace saved ones,
-        and to this cluster's address.
-        """
+        """Return a service that refers to the secrets and configs that replace saved ones, and to this cluster's address."""
 
         def resolve(file_id: str) -> str:
             other = self._find_namesake(self._files[file_id]) if file_id in self._files else None
             return file_id if other is None else other.id
 
         def relink(spec: ServiceSpec) -> ServiceSpec:
-            for old, new in (map(_format_registry, pair) for pair in self._iter_image_stores()):
-                if old != new:  # Labels and driver options refer to images too.
-                    spec = msgspec.json.decode(msgspec.json.encode(spec).replace(old, new), type=ServiceSpec)
-                    self._note(f"the image store is at {new.decode()} instead of {old.decode()}")
             container = spec.task.container
             secrets = tuple(replace(each, secret_id=SecretId(resolve(each.secret_id))) for each in container.secrets)
             configs = tuple(replace(each, config_id=ConfigId(resolve(each.config_id))) for each in container.configs)
@@ -456,9 +465,13 @@ class _Planner:
 
     def _iter_records(self, original: Service, adapted: Service) -> Iterator[Resource]:
         """Yield the leader's records about a service. A new leader deletes those that are stored without their service."""
-        old, new = (compute_fingerprint(each.spec.task).encode() for each in (original, adapted))
+        old, new = (compute_fingerprint(each.spec.task) for each in (original, adapted))
         for record in self._records.get(original.id, ()):
-            yield replace(record, spec=replace(record.spec, payload=record.spec.payload.replace(old, new)))
+            if (started := STARTED_VERSIONS.decode(record)) is None:
+                yield record
+                continue
+            payload = msgspec.json.encode([new if version == old else version for version in started])
+            yield replace(record, spec=replace(record.spec, payload=payload))
 
     def _build_group(self, service: Service, records: Sequence[Resource]) -> _Group:
         """Return a service, preceded by the objects that the leader would delete without it."""
@@ -497,8 +510,8 @@ class _Planner:
         for awaited in waiting:  # The loop appends to ``waiting``.
             for service in filter(self._is_running, services):
                 if any(each.service.lower() == awaited.name.lower() for each in service.spec.depends_on):
-                    version = compute_fingerprint(service.spec.task).encode()
-                    if not any(version in each.spec.payload for each in records[service.id]):
+                    version = compute_fingerprint(service.spec.task)
+                    if not any(version in (STARTED_VERSIONS.decode(each) or ()) for each in records[service.id]):
                         self._idle.add(service.id)
                         self._note(f"service {service.name} had not started yet, and waits for {awaited.name}")
                         waiting.append(service)
@@ -519,12 +532,6 @@ def _build_unlocated_pin(key: VolumeKey, now: float) -> LocalVolume:
 
 def _is_image_store(obj: Object) -> bool:
     return isinstance(obj, Service) and isinstance(classify_system_task(obj.spec), ImageStore | StackImageStore)
-
-
-def _format_registry(store: Service) -> bytes:
-    """Return the start of the names of a store's images."""
-    ports = (store.endpoint or store.spec.endpoint).ports
-    return b"127.0.0.1:%d/" % next((each.published_port for each in ports if each.name == "engines"), 0)
 
 
 def _is_data_directory(mount: Mount) -> bool:

@@ -15,6 +15,7 @@ from swarmbus.features.volume_backups.records import RESTIC_RUNTIME
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.workloads.runtime_images import RUNTIME_NAMESPACE, RuntimeImage
 from swarmbus.operations.context import Context
+from swarmbus.operations.images.push import name_stored_image
 from swarmbus.operations.images.runtime_upload import check_runtime_nodes, upload_locked_image
 from swarmbus.operations.packages.locks import LockedRuntime
 
@@ -47,4 +48,4 @@ async def ensure_restic_image(context: Context, current: str = "") -> str:
         own = "each node needs its own restic instead, which `apt install restic` installs"
         context.output.print_to_stderr(f"warning: {error}; {'keeping the current runtime' if fallback else own}")
         return fallback
-    return f"127.0.0.1:{port}/{RUNTIME_NAMESPACE}/{title}@{image.compute_digest()}"
+    return await name_stored_image(context, f"127.0.0.1:{port}/{RUNTIME_NAMESPACE}/{title}@{image.compute_digest()}")

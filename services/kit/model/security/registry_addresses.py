@@ -11,7 +11,7 @@ from contextlib import suppress
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Final
 
-from swarmbus.kit.model.syntax.image_names import parse_registry_host
+from swarmbus.kit.model.syntax.image_names import CLUSTER_STORE, STACK_STORE, parse_registry_host
 
 _LOCAL_NETWORKS: Final = ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "fe80::/10", "fd00:ec2::/32")
 """A connection to 0.0.0.0 reaches loopback. The last network has the IPv6 address of AWS's metadata service."""
@@ -45,7 +45,7 @@ def is_local_host(host: str) -> bool:
 def may_resolve_locally(image: str) -> bool:
     """Return whether only a node can check an image's registry. The leader has judged a host that is spelled as local."""
     host = split_registry(image)[0]
-    return bool(host) and not is_local_host(host)
+    return bool(host) and not is_local_host(host) and parse_registry_host(image) not in {CLUSTER_STORE, STACK_STORE}
 
 
 def _parse_address(host: str) -> IPv4Address | IPv6Address | None:

@@ -11,6 +11,9 @@ SERVE_IMAGES = ("swarmctl", "image", "serve")
 """The command that the built-in ``images`` service runs on each node."""
 SERVE_STACK_IMAGES = ("swarmctl", "image", "serve-stacks")
 """The command that the built-in ``stack-images`` service runs on each node."""
+CLUSTER_STORE = "images.swarmbus.internal"
+STACK_STORE = "stacks.swarmbus.internal"
+"""The hosts in the names of uploaded images. ``store_addresses`` translates them, so DNS never resolves them."""
 CLUSTER_IMAGES_PORT = 4250
 STACK_IMAGES_PORT = 4252
 """The ports on 127.0.0.1 from which a node pulls the images that admins uploaded, and those that belong to stacks."""
@@ -19,7 +22,8 @@ _STACK_NAME = compile_lazily(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 _PLAIN_COMPONENT = compile_lazily(r"[a-z0-9]+([_.-][a-z0-9]+)*")
 _ESCAPED_PREFIX = "x--"
 _STACK_IMAGE = compile_lazily(
-    rf"127\.0\.0\.1:{STACK_IMAGES_PORT}/([a-z0-9_.-]+)(?:/[A-Za-z0-9][A-Za-z0-9_.-]*)+(?::[A-Za-z0-9_.-]+)?@sha256:[0-9a-f]{{64}}"
+    rf"(?:{re.escape(STACK_STORE)}|127\.0\.0\.1:{STACK_IMAGES_PORT})/([a-z0-9_.-]+)"
+    r"(?:/[A-Za-z0-9][A-Za-z0-9_.-]*)+(?::[A-Za-z0-9_.-]+)?@sha256:[0-9a-f]{64}"
 )
 _ID = compile_lazily(r"(sha256:)?[0-9a-f]{64}")
 _DIGEST = compile_lazily(r"sha(256:[0-9a-f]{64}|512:[0-9a-f]{128})")
@@ -51,9 +55,20 @@ def is_immutable_reference(image: str) -> bool:
 def is_in_builtin_registry(image: str) -> bool:
     """Return whether a name refers by digest to an image in the cluster's built-in registry."""
     repository, _, digest = split_image(image)
-    return (
-        repository.startswith("127.0.0.1:") and "/" in repository and digest.startswith("sha256:") and is_digest(digest)
-    )
+    is_local = repository.startswith(("127.0.0.1:", f"{CLUSTER_STORE}/", f"{STACK_STORE}/"))
+    return is_local and "/" in repository and digest.startswith("sha256:") and is_digest(digest)
+
+
+def without_store_port(image: str) -> str:
+    """Return an uploaded image's name with its store's host instead of an address. Other names are unchanged."""
+    if not is_in_builtin_registry(image):
+        return image
+    return f"{STACK_STORE if find_image_stack(image) else CLUSTER_STORE}/{image.partition('/')[2]}"
+
+
+def identify_repository(image: str) -> str:
+    """Return a value that all versions of an image share."""
+    return split_image(without_store_port(image))[0]
 
 
 def is_digest(text: str) -> bool:

@@ -30,7 +30,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     list_source_names,
 )
 from swarmbus.kit.model.storage.mounted_data import locate_data
-from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.syntax.image_names import identify_repository
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
 Template = ServiceSpec | SpecVersion
@@ -170,7 +170,7 @@ def is_same_program(one: Template, other: Template) -> bool:
 
     def identify(template: Template) -> tuple[object, ...]:
         container = template.task.container
-        return split_image(container.image)[0], get_argv(container)
+        return identify_repository(container.image), get_argv(container)
 
     return identify(one) == identify(other)
 

@@ -20,7 +20,7 @@ from swarmbus.kit.model.releases.steps import has_rollback_state, is_unverified_
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.states import FINISHED_UPDATES, DependencyCondition
 from swarmbus.kit.model.status.progress import Progress, Stage
-from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.syntax.image_names import identify_repository
 from swarmbus.kit.model.workloads.app_variables import RELEASE
 from swarmbus.kit.model.workloads.completion import (
     Completion,
@@ -228,12 +228,12 @@ class StackProgress:
         specs = self._plan.specs
         if job != f"{self._plan.stack}_{RELEASE}" or job not in specs:
             return []
-        image = split_image(specs[job].task.container.image)[0]
+        image = identify_repository(specs[job].task.container.image)
         return [
             step.name
             for step in self._plan.steps
             if step.verb is PlanAction.CREATE and step.name in unchanged
-            if step.spec and split_image(step.spec.task.container.image)[0] != image
+            if step.spec and identify_repository(step.spec.task.container.image) != image
             if all(each.service != job for each in step.spec.depends_on)
         ]
 
@@ -448,6 +448,6 @@ def _may_be_awaited(other: ServiceRelease, crashing: ServiceRelease) -> bool:
     if progress is not None and is_converged and (progress.job or progress.has_finished or has_health_check(spec)):
         return False
     # Each attempt prolongs an outage, so neither a worker with the same code nor a proxy in front is a reason to wait.
-    is_other_image = split_image(spec.task.container.image)[0] != split_image(own.task.container.image)[0]
+    is_other_image = identify_repository(spec.task.container.image) != identify_repository(own.task.container.image)
     is_migration = get_permitted_completion(spec) is Completion.ONCE
     return refers_to(own, spec) or ((is_migration or is_other_image) and not refers_to(spec, own))

@@ -19,6 +19,7 @@ from swarmbus.kit.model.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.previous_release.linked_paths import check_nodes_are_upgraded
 from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.model.releases.records import PlanAction, ReleaseStep
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.storage import app_directories as model
@@ -27,6 +28,10 @@ from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.persistent_paths import format_directory_name, needs_directory
+from swarmbus.kit.model.workloads.store_addresses import (
+    locate_image,
+    map_store_addresses,
+)
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_visible_volumes
@@ -48,8 +53,9 @@ async def check_app_files(context: Context, steps: Sequence[ServiceStep | Releas
     if names := [step.name for step, spec in changed if is_app_process(spec)]:
         check_nodes_are_upgraded(nodes, f"change {names[0]}")
     reachable = {each.id for each in nodes if is_node_up(each) and not is_outdated(each)}
+    addresses = map_store_addresses(await context.client.services.list())
     specs = {
-        step.service_id: spec
+        step.service_id: replace_container(spec, image=locate_image(spec.task.container.image, addresses))
         for step, spec in changed
         if step.service_id and step.old and step.old.task.container.image != spec.task.container.image
     }

@@ -259,13 +259,14 @@ async def build_and_push(
             )
         images |= {service: (name, found) for service, name in zip(services, references, strict=True)}
 
-    def with_pushed_image(spec: ServiceSpec) -> ServiceSpec:
+    async def with_pushed_image(spec: ServiceSpec) -> ServiceSpec:
         if spec.annotations.name not in images:
             return spec
-        name, found = images[spec.annotations.name]
+        located, found = images[spec.annotations.name]
+        name = await push.name_stored_image(context, image_names.with_digest(located, found.digest))
         return with_resolved_image(with_image(spec, name, spec.task.placement.platforms), found)
 
-    return tuple(map(with_pushed_image, specs))
+    return tuple([await with_pushed_image(spec) for spec in specs])
 
 
 async def _hash_inputs(context: Context, source: SourceBuild) -> str:

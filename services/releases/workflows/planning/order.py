@@ -18,7 +18,7 @@ from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.specs import Dependency, ServiceSpec, is_job
 from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.storage.databases import recognize_database
-from swarmbus.kit.model.syntax.image_names import split_image
+from swarmbus.kit.model.syntax.image_names import identify_repository
 from swarmbus.kit.model.workloads.app_variables import RELEASE
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.writers import (
@@ -140,7 +140,7 @@ def _find_backing_services(
     def identify_code(name: str) -> object:
         if (build := file.builds.get(name)) is not None:
             return build.folder, build.dockerfile
-        return split_image(specs[name].task.container.image)[0] or name
+        return identify_repository(specs[name].task.container.image) or name
 
     def may_be_used(name: str) -> bool:
         spec = specs[name]
