@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -10,16 +11,11 @@ from swarmbus.kit.model.objects import Object, Service, SpecVersion, get_spec_st
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL, get_app_directory
 from swarmbus.kit.model.workloads.persistent_paths import infer_directories, needs_directory
+from swarmbus.migrations.specs import upgrade_specs
 
 
 def add_directory(stored: Object, services: Iterable[Service]) -> Object:
-    if isinstance(stored, SpecVersion):
-        return _add(stored, services)
-    if not isinstance(stored, Service):
-        return stored
-    spec, previous = _add(stored.spec, services), stored.previous_spec and _add(stored.previous_spec, services)
-    is_current = spec is stored.spec and previous is stored.previous_spec
-    return stored if is_current else replace(stored, spec=spec, previous_spec=previous)
+    return upgrade_specs(stored, partial(_add, services=services))
 
 
 def _add[SpecT: (ServiceSpec, SpecVersion)](spec: SpecT, services: Iterable[Service]) -> SpecT:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.objects import Object, Service, SpecVersion
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.migrations.specs import upgrade_specs
 
 _LABEL: Final = "swarmbus.database"
 _CONFIGURATION: Final = 'SWARMBUS_DATABASE_CONFIGURATION={{index .Service.Labels "swarmbus.database.configuration"}}'
@@ -31,16 +32,7 @@ class _Definition(msgspec.Struct):
 
 def add_configuration(stored: Object) -> Object:
     """Give a server the variable with its roles and settings. It has none yet, so its running tasks stay up to date."""
-    if isinstance(stored, SpecVersion):
-        return _with_configuration(stored)
-    if not isinstance(stored, Service):
-        return stored
-    spec, previous = (
-        _with_configuration(stored.spec),
-        stored.previous_spec and _with_configuration(stored.previous_spec),
-    )
-    is_current = spec is stored.spec and previous is stored.previous_spec
-    return stored if is_current else replace(stored, spec=spec, previous_spec=previous)
+    return upgrade_specs(stored, _with_configuration)
 
 
 def _with_configuration[SpecT: (ServiceSpec, SpecVersion)](spec: SpecT) -> SpecT:

@@ -8,20 +8,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.objects import Object, Service, SpecVersion
+from swarmbus.kit.model.objects import Object, SpecVersion
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.task_declarations import declare_system_task, read_declaration
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.migrations.specs import upgrade_specs
 
 
 def declare_tasks(stored: Object) -> Object:
-    if isinstance(stored, SpecVersion):
-        return _declare(stored)
-    if not isinstance(stored, Service):
-        return stored
-    spec, previous = _declare(stored.spec), stored.previous_spec and _declare(stored.previous_spec)
-    is_current = spec is stored.spec and previous is stored.previous_spec
-    return stored if is_current else replace(stored, spec=spec, previous_spec=previous)
+    return upgrade_specs(stored, _declare)
 
 
 def _declare[SpecT: (ServiceSpec, SpecVersion)](spec: SpecT) -> SpecT:

@@ -21,12 +21,11 @@ from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
-    Global,
-    GlobalJob,
     Mount,
     ServiceSpec,
     TaskSpec,
     get_argv,
+    is_global,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import Availability, MountType, PublishMode
@@ -115,7 +114,7 @@ def _can_confine(spec: ServiceSpec, nodes: Collection[Node]) -> bool:
     constraints = parse_constraints(spec.task.placement.constraints)
     active = (each for each in nodes if each.spec.availability is Availability.ACTIVE)
     able = {not _describe_missing_support(each) for each in active if satisfies_all_constraints(each, constraints)}
-    return able == {True} if isinstance(spec.mode, Global | GlobalJob) else True in able
+    return able == {True} if is_global(spec) else True in able
 
 
 def _find_host_needs(spec: ServiceSpec, variables: Mapping[str, str], published: Container[str]) -> Iterator[str]:

@@ -16,11 +16,10 @@ from pathlib import Path
 
 import msgspec
 from msgspec import Struct, field
-from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.stored_logins import HUB_ADDRESS, encode_auth
-from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.image_names import parse_registry_host
 from swarmbus.kit.runtime.text_files import read_text
@@ -63,7 +62,7 @@ def add_registry_auth(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with registry credentials for its image, or unchanged if Docker has none."""
     container = spec.task.container
     auth = load_registry_auth(container.image) if container.image else ""
-    return replace_task(spec, container=replace(container, registry_auth=auth)) if auth else spec
+    return replace_container(spec, registry_auth=auth) if auth else spec
 
 
 def _load_docker_config(environment: Mapping[str, str]) -> _DockerConfigFile:

@@ -6,9 +6,7 @@ from tests.mutations.planted import Planted
 
 
 def _bug(file: str, description: str, before: str, after: str, test: str) -> Planted:
-    return Planted(
-        description=description, file=f"services/features/{file}", before=before, after=after, units=(f"tests/{test}",)
-    )
+    return _core_bug(f"features/{file}", description, before, after, test)
 
 
 def _image_bug(file: str, description: str, before: str, after: str, test: str) -> Planted:
@@ -16,10 +14,14 @@ def _image_bug(file: str, description: str, before: str, after: str, test: str) 
     return Planted(description=description, file=f"services/agent/{file}", before=before, after=after, units=units)
 
 
-def _directory_bug(file: str, description: str, before: str, after: str, test: str) -> Planted:
+def _core_bug(file: str, description: str, before: str, after: str, test: str) -> Planted:
     return Planted(
-        description=description, file=f"services/agent/{file}", before=before, after=after, units=(f"tests/{test}",)
+        description=description, file=f"services/{file}", before=before, after=after, units=(f"tests/{test}",)
     )
+
+
+def _directory_bug(file: str, description: str, before: str, after: str, test: str) -> Planted:
+    return _core_bug(f"agent/{file}", description, before, after, test)
 
 
 DATA_SAFETY = (
@@ -283,7 +285,7 @@ DATA_SAFETY = (
         "describe_missing_volume(view, pinned), rejects=False",
         "shell/swarm_migration/test_stack_migration.py::test_move_is_rejected_when_pinned_volume_is_missing",
     ),
-    _bug(
+    _core_bug(
         "releases/workflows/previews/previews.py",
         "an expiring preview deletes a volume that existed before it",
         " if not _find_matching_volume_keys(file.name, each, keys))",

@@ -19,6 +19,7 @@ import msgspec
 from swarmbus.agent.core.bind_sources import MISSING, SourceRecord, SourceState
 from swarmbus.agent.drivers.host_volumes import read_mount_points
 from swarmbus.kit.runtime.files import write_atomic
+from swarmbus.kit.runtime.json_files import read_json_or_none
 from swarmbus.kit.runtime.log import Log
 
 RECORDS_MAX = 10_000
@@ -36,8 +37,7 @@ class SourceRecords:
         self._lock = asyncio.Lock()
 
     def load(self) -> None:
-        with suppress(OSError, msgspec.MsgspecError):
-            self._records = msgspec.json.decode(self._file.read_bytes(), type=dict[str, SourceRecord])
+        self._records = read_json_or_none(self._file, dict[str, SourceRecord]) or {}
 
     def get(self, path: str) -> SourceRecord | None:
         return self._records.get(path)

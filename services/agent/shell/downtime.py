@@ -14,6 +14,7 @@ from swarmbus.agent.shell.host_records import HostRecords
 from swarmbus.kit.model.status.downtime import format_downtime
 from swarmbus.kit.model.typed_data.report_types import Downtime
 from swarmbus.kit.runtime.clock import Clock
+from swarmbus.kit.runtime.json_files import read_json_or_none
 from swarmbus.kit.runtime.log import Log
 
 DOWNTIME_MIN_S: Final = 60
@@ -33,8 +34,8 @@ class DowntimeRecorder:
     def __init__(self, directory: Path, clock: Clock, host: HostRecords) -> None:
         self._file, self._clock = directory / "last-seen.json", clock
         self.last = Downtime()
-        with suppress(OSError, ValueError, msgspec.DecodeError):
-            record, now = msgspec.json.decode(self._file.read_bytes(), type=_Record), int(clock.wall())
+        if (record := read_json_or_none(self._file, _Record)) is not None:
+            now = int(clock.wall())
             self.last = record.downtime
             gap_min_s = DOWNTIME_MIN_S + (0 if record.has_stopped else RECORD_INTERVAL_S)
             if 0 < record.seen_at <= now - gap_min_s:

@@ -22,6 +22,7 @@ from swarmbus.agent.drivers.api import Rejected, SupportsFirewall, SupportsTaskS
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.runtime.host.system_commands import SystemCommandFailed, can_run_nft, run
+from swarmbus.kit.runtime.json_files import read_json_or_none
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -87,12 +88,10 @@ class TaskFirewall:
         if not can_run_nft():
             return
         self.is_enabled = True
-        with suppress(OSError, msgspec.DecodeError):
-            cached = msgspec.json.decode(self._file.read_bytes(), type=dict[TaskId, tuple[TaskEndpoint, ...]])
+        if (cached := read_json_or_none(self._file, dict[TaskId, tuple[TaskEndpoint, ...]])) is not None:
             self._endpoints = {task_id: each for task_id, each in cached.items() if task_id in unfinished}
             self._loaded = None
-        with suppress(OSError, msgspec.DecodeError):
-            blocked = msgspec.json.decode(self._blocked_file.read_bytes(), type=dict[TaskId, BlockedTask])
+        if (blocked := read_json_or_none(self._blocked_file, dict[TaskId, BlockedTask])) is not None:
             self._blocked = {task_id: each for task_id, each in blocked.items() if task_id in unfinished}
         self._owner.spawn("firewall", self._reconcile_loop())
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -18,6 +17,7 @@ from swarmbus.agent.drivers.host_volumes import select_redirected
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.runtime.files import write_atomic
+from swarmbus.kit.runtime.json_files import read_json_or_none
 from swarmbus.kit.runtime.log import Log
 
 
@@ -31,8 +31,7 @@ class HostVolumeTracker:
         self.changed = asyncio.Event()
 
     def load(self) -> None:
-        with suppress(OSError, msgspec.MsgspecError):
-            self.volumes = msgspec.json.decode(self._file.read_bytes(), type=frozenset[VolumeKey])
+        self.volumes = read_json_or_none(self._file, frozenset[VolumeKey]) or frozenset()
 
     def scan_directories(self, names: Iterable[str]) -> None:
         """Check the volumes that the node manages itself."""

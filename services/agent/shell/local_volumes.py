@@ -42,6 +42,7 @@ from swarmbus.kit.model.storage.volume_copies import REMOVED
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.host.former_node_ids import VOLUME_RECORDS, read_former_node_ids
+from swarmbus.kit.runtime.json_files import read_json_or_none
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.notifier import ChangeNotifier, wait_at_most
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -111,8 +112,7 @@ class LocalVolumeTracker:
 
     def load_records_and_scan(self) -> None:
         """Load the previous agent's records, and scan the node's own volumes."""
-        with suppress(OSError, msgspec.MsgspecError):
-            self._saved_notes = msgspec.json.decode(self._notes_file.read_bytes(), type=tuple[LocalVolumeRecord, ...])
+        self._saved_notes = read_json_or_none(self._notes_file, tuple[LocalVolumeRecord, ...]) or ()
         self._inventory = LocalVolumeInventory(self._saved_notes)
         self.host_volumes.load()
         self._inventory.apply(self._scan_volume_directories())

@@ -10,6 +10,7 @@ from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import format_node_name
 from swarmbus.kit.model.status.remedy import get_remedy
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -25,7 +26,7 @@ async def check_local_volumes(bus: Bus, socket: str) -> AsyncIterator[Diagnostic
         async with Client(socket, bus=bus, timeout_s=VOLUMES_TIMEOUT_S) as client:
             problems = await client.volumes.problems(stale=True)
             entries = await client.volumes.list_local(stale=True)
-            names = {node.id: node.name or node.id for node in await client.nodes.list(stale=True)}
+            names = {node.id: format_node_name(node) for node in await client.nodes.list(stale=True)}
     except SwarmError as error:
         yield warning_finding(
             "data", f"cannot list the cluster's volumes: {error}", "fix the problems with the managers"

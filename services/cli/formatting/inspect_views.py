@@ -10,7 +10,7 @@ from swarmbus.kit.messages.control import TaskReply
 from swarmbus.kit.model.cluster_specs import OrchestrationConfig, SchedulingConfig
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.sites import get_site, is_relay
-from swarmbus.kit.model.objects import Cluster, NetworkAddresses, Node, RootCa, Service, TokenLimits
+from swarmbus.kit.model.objects import Cluster, NetworkAddresses, Node, RootCa, Service, TokenLimits, format_node_name
 from swarmbus.kit.model.specs import DriverConfig, Replicated, ReplicatedJob, format_mode
 from swarmbus.kit.model.status.downtime import format_downtime
 from swarmbus.kit.model.status.node_status_messages import format_node_state
@@ -143,7 +143,7 @@ def _list_site_fields(node: Node, relay: Node | None) -> list[Field]:
     endpoint, at = TUNNEL.read(relay).endpoints.get(node.id, "") if relay else "", TUNNEL.read(node).last_handshake_at
     return [
         ("Site", get_site(node)),
-        ("Relay", relay.name or relay.id if relay else "none"),
+        ("Relay", format_node_name(relay) if relay else "none"),
         ("Public endpoint", endpoint if re.fullmatch(r"[0-9a-f.:\[\]]{1,64}", endpoint) else "unknown"),
         ("Last handshake", format_timestamp(at) if at else "never"),
     ]

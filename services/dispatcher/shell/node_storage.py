@@ -16,6 +16,7 @@ from swarmbus.kit.messages.node_storage import (
     StorageQuestion,
     StorageResult,
 )
+from swarmbus.kit.model.objects import format_node_name
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.state.state import StoreState
 
@@ -34,7 +35,7 @@ class NodeStorageBroker(NodeQuestionBroker[StorageResult]):
     async def _query_node(self, ref: str, *, prunes: bool) -> NodeStorage:
         node = find_node(self._state, ref)
         await self._agents.wait_for_session(node.id)
-        failure = f"cannot {'prune' if prunes else 'measure'} the disks of node {node.name or node.id}"
+        failure = f"cannot {'prune' if prunes else 'measure'} the disks of node {format_node_name(node)}"
         if node.id not in self._agents.get_connected_nodes():
             raise FailedPrecondition(f"{failure}: it is down or disconnected")
         question = StorageQuestion(question_id=self._new_id(), prunes=prunes)

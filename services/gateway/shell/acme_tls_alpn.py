@@ -16,6 +16,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from swarmbus.kit.model.security.certificates import encode_private_key_pem
+
 ACME_IDENTIFIER = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.31")
 VALIDITY = datetime.timedelta(days=7)
 """How long a challenge certificate is valid. This is much longer than an ACME order takes to complete or fail."""
@@ -49,5 +51,4 @@ def create_challenge_certificate(name: str, text: str, now: float) -> str:
         .add_extension(digest, critical=True)
         .sign(key, hashes.SHA256())
     )
-    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    return (certificate.public_bytes(serialization.Encoding.PEM) + pem).decode()
+    return (certificate.public_bytes(serialization.Encoding.PEM) + encode_private_key_pem(key)).decode()

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.runtime.json_files import read_json_or_none
 
 
 class MeshAddressFile:
@@ -21,8 +22,7 @@ class MeshAddressFile:
         self._saved: dict[NodeId, str] = {}
 
     def load(self) -> dict[NodeId, str]:
-        with suppress(OSError, ValueError, msgspec.DecodeError):
-            self._saved = msgspec.json.decode(self._path.read_bytes(), type=dict[NodeId, str])
+        self._saved = read_json_or_none(self._path, dict[NodeId, str]) or {}
         return dict(self._saved)
 
     def save_if_changed(self, addresses: dict[NodeId, str]) -> None:

@@ -581,3 +581,7 @@ def get_spec_stack(spec: ServiceSpec | SpecVersion) -> str:
 
 def get_allocated_ports(service: Service) -> tuple[PortConfig, ...]:
     return () if service.endpoint is None else service.endpoint.ports
+
+
+def format_node_name(node: Node) -> str:
+    return node.name or node.id

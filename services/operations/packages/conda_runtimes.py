@@ -20,6 +20,7 @@ from urllib.request import Request, urlopen
 import msgspec
 
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
+from swarmbus.kit.runtime.json_files import read_json_or_none
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.packages.conda_archives import unpack_package
 from swarmbus.operations.packages.downloads import (
@@ -73,7 +74,7 @@ class CondaSelection(NamedTuple):
 
     def find(self, request: RuntimeRequest) -> CondaRuntime | None:
         """Return the runtime if an earlier deployment installed it."""
-        lock = self._read_lock()
+        lock = read_json_or_none(self._lock_path, LockedRuntime)
         if lock is None or not (request.cache / "conda" / self._compute_key(lock)).exists():
             return None
         return self.install(request)
@@ -94,7 +95,7 @@ class CondaSelection(NamedTuple):
 
         Does nothing without an earlier lock. Raises FailedPrecondition, and then leaves that lock unchanged.
         """
-        if not request.updates_runtimes or (stored := self._read_lock()) is None:
+        if not request.updates_runtimes or (stored := read_json_or_none(self._lock_path, LockedRuntime)) is None:
             return
         limits = f"{series}.*,>={stored.version}"
         versions = ["|".join(f"{part},{limits}" for part in each.split("|")) for each in self.versions]
@@ -107,7 +108,7 @@ class CondaSelection(NamedTuple):
 
     def install(self, request: RuntimeRequest) -> CondaRuntime:
         """Return the runtime, installing it if necessary. Raises Unavailable."""
-        stored = self._read_lock()
+        stored = read_json_or_none(self._lock_path, LockedRuntime)
         try:
             lock = stored or self._resolve(request)
             prefix = self._unpack(request, lock)
@@ -138,12 +139,6 @@ class CondaSelection(NamedTuple):
     def _lock_path(self) -> Path:
         key = compute_cache_key(self.recipe.packages, self.versions, self.platform)
         return get_package_cache() / "locks" / f"{self.recipe.packages[0]}-{key}.json"
-
-    def _read_lock(self) -> LockedRuntime | None:
-        try:
-            return msgspec.json.decode(self._lock_path.read_bytes(), type=LockedRuntime)
-        except OSError, msgspec.DecodeError:
-            return None
 
     def _compute_key(self, lock: LockedRuntime) -> str:
         return compute_cache_key(_LAYOUT, self.recipe.files, [each.sha256 for each in lock.packages])

@@ -40,9 +40,9 @@ class Resolution(NamedTuple):
         packages = {each.name: each for each in self.packages}
         return [packages[name] for name in self.dependencies]
 
-    def to_runtime(self, main_package: str, wheels: Sequence[LockedPackage] = ()) -> LockedRuntime:
+    def to_runtime(self, main_package: str) -> LockedRuntime:
         version = next(each.version for each in self.packages if each.name == main_package)
-        return LockedRuntime(version=version, glibc=self.glibc, packages=(*self.packages, *wheels))
+        return LockedRuntime(version=version, glibc=self.glibc, packages=self.packages)
 
 
 async def resolve_packages(

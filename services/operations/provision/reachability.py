@@ -23,9 +23,8 @@ from swarmbus.kit.model.liveness import is_leader_node, is_node_ready
 from swarmbus.kit.model.networking.ip_addresses import is_loopback_host
 from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.networking.sites import get_site
-from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.objects import Node, format_node_name
 from swarmbus.kit.model.states import Protocol
-from swarmbus.kit.model.status.node_status_messages import format_node_name
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
 from swarmbus.operations.provision import remote_install, remote_probe
 from swarmbus.operations.provision.blocked_paths import (

@@ -18,6 +18,7 @@ import msgspec
 
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.runtime.files import write_atomic
+from swarmbus.kit.runtime.json_files import read_json_or_none
 from swarmbus.kit.runtime.paths import user_config_dir
 from swarmbus.kit.wire.codec import prepare_type
 from swarmbus.operations.ssh.addresses import NodeLogin, parse_ssh_target
@@ -78,10 +79,7 @@ def guess_targets(hosts: Iterable[str], like: str) -> list[str]:
 
 
 def load_known_nodes() -> KnownNodes:
-    try:
-        return msgspec.json.decode(_get_path().read_bytes(), type=prepare_type(KnownNodes))
-    except OSError, msgspec.DecodeError:
-        return KnownNodes()
+    return read_json_or_none(_get_path(), prepare_type(KnownNodes)) or KnownNodes()
 
 
 @contextmanager

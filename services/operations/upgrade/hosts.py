@@ -14,10 +14,9 @@ from msgspec import structs
 from swarmbus.kit.bus.node_key import KEY_FILE, decrypt_key, derive_key_pair
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.objects import Node, format_node_name
 from swarmbus.kit.model.security.unlock_key import parse_unlock_key
 from swarmbus.kit.model.states import Role
-from swarmbus.kit.model.status.node_status_messages import format_node_name
 from swarmbus.kit.model.status.remedy import host_command, suggest
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.runtime.encrypted_key_file import KEY_BYTES

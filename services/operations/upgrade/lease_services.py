@@ -11,9 +11,8 @@ from swarmbus.kit.errors import DeadlineExceeded, NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_task_serving
-from swarmbus.kit.model.objects import Node, Service, Task
+from swarmbus.kit.model.objects import Node, Service, Task, format_node_name
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.status.node_status_messages import format_node_name
 from swarmbus.kit.model.workloads.leases import has_lease
 from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN, RECOVERY_S
 from swarmbus.operations.context import Context

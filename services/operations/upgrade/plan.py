@@ -9,10 +9,10 @@ from msgspec import Struct
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_leader_node, is_node_ready
-from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.objects import Node, format_node_name
 from swarmbus.kit.model.previous_release.wire_names import VERSION_CAPABILITIES
 from swarmbus.kit.model.states import Reachability, Role
-from swarmbus.kit.model.status.node_status_messages import format_node_name, format_node_state
+from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.operations.provision.install_archive import TargetPlatform, find_platform_blocker, find_unsupported_reason
 from swarmbus.operations.ssh.command import PYTHON_MIN
 

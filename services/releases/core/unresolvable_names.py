@@ -14,7 +14,7 @@ from typing import Final
 from swarmbus.kit import errors
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.networking.network_rules import WITHOUT_ENGINE
-from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.spec.stack.file import StackFile
 
@@ -61,7 +61,7 @@ def _iter_host_references(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         if bare and (_HOST_VARIABLE.search(variable) or (bare[2] and _ADDRESS_VARIABLE.search(variable))):
             yield f"variable {variable}", bare[1]
         yield from ((f"variable {variable}", host) for host in _find_url_hosts(value))
-    for argument in (*container.command, *container.args):
+    for argument in get_argv(container):
         yield from (("command", host) for host in _find_url_hosts(argument))
 
 

@@ -8,9 +8,8 @@ from typing import Final
 
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.metrics_history import HISTORY_MAX_S, MetricsPoint, ServiceMetrics
-from swarmbus.kit.model.networking.port_coverage import list_written_ports
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode
+from swarmbus.kit.model.validation.validate_scaling import list_counted_ports
 from swarmbus.spec.json import Json
 
 RANGES_S: Final = {"minutes": 600.0, "hour": 3600.0, "day": 86_400.0, "week": HISTORY_MAX_S}
@@ -63,14 +62,8 @@ def build_chart_data(history: ServiceMetrics, spec: ServiceSpec, *, range_s: flo
 
 def _get_measured_protocol(spec: ServiceSpec) -> str:
     """Return the protocol whose traffic the gateways count for a service: ``http``, ``tcp``, or an empty string."""
-    ports = list_written_ports(spec)
-    served = [
-        port.ingress
-        for port in ports
-        if (port.protocol, port.publish_mode) == (Protocol.TCP, PublishMode.INGRESS)
-        and port.ingress.plane is not DataPlane.NFT
-    ]
-    if any(ingress.http for ingress in served):
+    served = list_counted_ports(spec)
+    if any(port.ingress.http for port in served):
         return "http"
     if served:
         return "tcp"

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.kit.model.security.certificates import CERTIFICATE_ERRORS
+from swarmbus.kit.model.security.certificates import CERTIFICATE_ERRORS, encode_private_key_pem
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.log import Log
 
@@ -101,7 +101,5 @@ def _write_self_signed_certificate(path: Path, today: datetime) -> x509.Certific
         .add_extension(x509.SubjectAlternativeName([x509.DNSName("localhost")]), critical=False)
         .sign(key, hashes.SHA256())
     )
-    pem = serialization.Encoding.PEM
-    private = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    write_atomic(path, certificate.public_bytes(pem) + private)
+    write_atomic(path, certificate.public_bytes(serialization.Encoding.PEM) + encode_private_key_pem(key))
     return certificate

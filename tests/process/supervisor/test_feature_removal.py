@@ -40,7 +40,7 @@ def test_modules_load_and_node_deploys_service_without_features(tmp_path: Path) 
     source, port = copy_without_features(tmp_path / "source"), free_port()
     assert run_release(source, sys.executable, "-P", "-c", IMPORT_EVERYTHING).strip() == str(source)
     commands = run_release(source, *SWARMCTL, "help", "commands")
-    assert ("  service  " in commands, "  stack  " in commands) == (True, False)
+    assert ("  stack  " in commands, "  db  " in commands) == (True, False)
     with Swarm(tmp_path) as swarm:
         node = swarm.node("n1")
         node.source = source

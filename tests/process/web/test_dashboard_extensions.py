@@ -39,8 +39,8 @@ def test_features_add_pages_in_order_and_core_works_without_them(browser: Browse
         core = collect_static_files([])["main.js"]
         page.route("**/ui/main.js", lambda route: route.fulfill(body=core, content_type="text/javascript"))
         page.reload()
-        expect(forms).to_have_text(["Service", "Secret", "Config"])
-        assert page.evaluate(STACK_TABS) == ["Summary", "Logs"]
+        expect(forms).to_have_text(["Service", "Stack", "Secret", "Config"])
+        assert page.evaluate(STACK_TABS) == ["Summary", "Logs", "Releases"]
         expect(links).to_have_count(6)
         for link in links.all():
             link.click()

@@ -63,7 +63,7 @@ def test_restore_fails_when_job_reports_other_snapshot() -> None:
     task = Task(id=TaskId("t"), service_id=job.id, spec_version=1, node_id=node, status=status, job_iteration=0)
     context.client.services.tasks.return_value = (task,)
     with pytest.raises(FailedPrecondition, match="did not restore snapshot deadbeef"):
-        asyncio.run(finish_restore(context, DATA, REQUEST, job))
+        asyncio.run(finish_restore(context, REQUEST, job))
     context.client.volumes.remove_local.assert_not_awaited()
 
 

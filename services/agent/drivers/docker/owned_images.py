@@ -32,6 +32,7 @@ from swarmbus.kit.errors import AlreadyExists, NotFound
 from swarmbus.kit.model.syntax.image_names import CLUSTER_IMAGES_PORT, STACK_IMAGES_PORT, parse_registry_host
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
+from swarmbus.kit.runtime.json_files import read_json_or_none
 from swarmbus.kit.runtime.threads import await_completion
 
 if TYPE_CHECKING:
@@ -79,9 +80,7 @@ class OwnedImages:
         """The login that pulled each owned image, by ID. Logins aren't stored."""
         self._inspected: dict[str, EngineImage] = {}
         self._step_sizes: dict[str, tuple[int, ...]] = {}
-        self._record = _Record()
-        with suppress(OSError, ValueError, msgspec.DecodeError):
-            self._record = msgspec.json.decode(self._file.read_bytes(), type=_Record)
+        self._record = read_json_or_none(self._file, _Record) or _Record()
         self._saved = msgspec.json.encode(self._record, order="sorted")
 
     async def find_image(self, image: str) -> LocalImage | None:

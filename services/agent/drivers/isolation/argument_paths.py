@@ -15,7 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from swarmbus.kit.model.specs import ContainerSpec
+from swarmbus.kit.model.specs import ContainerSpec, get_argv
 
 PATHS_MAX: Final = 1000
 """Maximum number of referenced paths to check."""
@@ -87,7 +87,7 @@ def _find_names(container: ContainerSpec) -> Iterator[str]:
     if container.image:
         return
     # The program and the working directory are whole paths, even if they contain spaces.
-    yield from filter(os.path.isabs, (container.dir, *(*container.command, *container.args)[:1]))
+    yield from filter(os.path.isabs, (container.dir, *get_argv(container)[:1]))
     for text in _list_texts(container):
         yield from _NAMED_PATH.findall(_URL.sub(" ", text))
 

@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from swarmbus.kit.model.specs import ContainerSpec
+from swarmbus.kit.model.specs import ContainerSpec, get_argv
 
 _PREFIX_ENTRIES: Final = ("bin", "lib", "lib64", "pyvenv.cfg", "ssl/cacert.pem", "ssl/cert.pem", "share/zoneinfo")
 """A prefix such as ``~/.local`` also has private data, so tasks get only these parts."""
@@ -35,7 +35,7 @@ def list_installation_paths() -> tuple[Path, ...]:
 
 
 def runs_swarmctl(container: ContainerSpec) -> bool:
-    args = (*container.command, *container.args)
+    args = get_argv(container)
     return args[0] == "swarmctl" or bool(_STATIC_SERVER.search(" ".join(args)))
 
 

@@ -34,7 +34,7 @@ from swarmbus.agent.drivers.isolation.path_exposure import TaskAccess, list_reso
 from swarmbus.agent.drivers.process.volumes import owner_of_data
 from swarmbus.agent.taskd.launch import find_setpriv
 from swarmbus.agent.taskd.records import User
-from swarmbus.kit.model.specs import ContainerSpec
+from swarmbus.kit.model.specs import ContainerSpec, get_argv
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
@@ -131,7 +131,7 @@ def find_host_program(container: ContainerSpec, path: str) -> tuple[Path, ...]:
 
     A task with an image has its own program.
     """
-    name = (*container.command, *container.args)[0]
+    name = get_argv(container)[0]
     program = None if container.image or "/" in name else shutil.which(name, path=path)
     return add_link_targets([Path(program)] if program and os.path.isabs(program) else [])
 

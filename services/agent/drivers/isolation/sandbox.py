@@ -31,7 +31,7 @@ from swarmbus.agent.taskd.records import User
 from swarmbus.kit.model.ids import NodeId, ServiceId, SpecVersionId, TaskId
 from swarmbus.kit.model.objects import SpecVersion, Task
 from swarmbus.kit.model.objects_part import list_task_commands
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, Platform, TaskSpec
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, Platform, TaskSpec, get_argv
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES, SERVE_STACK_IMAGES
 from swarmbus.kit.model.workloads.driver_fields import SANDBOX
@@ -135,7 +135,7 @@ def is_sandboxed(container: ContainerSpec) -> bool:
 
 def may_read_keys(container: ContainerSpec) -> bool:
     """Return whether a task that runs as root could read a local manager's keys. swarmbus's own tasks are exempt."""
-    args = (*container.command, *container.args)
+    args = get_argv(container)
     return not is_sandboxed(container) and not any(
         args[: len(each)] == each for each in (SERVE_IMAGES, SERVE_STACK_IMAGES, *list_task_commands())
     )

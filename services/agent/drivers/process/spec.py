@@ -44,7 +44,7 @@ from swarmbus.agent.drivers.task_network import TaskNetworkNamespace, find_unsup
 from swarmbus.agent.drivers.task_ports import ChosenPort, build_port_env_vars, port_numbers_by_name
 from swarmbus.agent.taskd.launch import find_prlimit, find_setpriv
 from swarmbus.agent.taskd.records import LOG_BYTES_MAX, LOG_FILES_MAX, TaskSpec, User
-from swarmbus.kit.model.specs import ContainerSpec, FileTarget, Mount, Ulimit
+from swarmbus.kit.model.specs import ContainerSpec, FileTarget, Mount, Ulimit, get_argv
 from swarmbus.kit.model.syntax.image_names import split_image
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.validation.secret_variables import find_secret_env_templates
@@ -152,7 +152,7 @@ def check_task_supported(bundle: TaskBundle, no_sandbox: str) -> None:
     if fields := _find_unsupported_fields(bundle):
         raise Unsupported(DRIVER, tuple(sorted(fields)))
     parse_log_limits(task.driver_options)
-    if not (*container.command, *container.args):
+    if not get_argv(container):
         raise Rejected("the process driver needs a command")
     if bundle.is_restore_test and no_sandbox:
         raise Rejected(
@@ -257,7 +257,7 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
             user = user._replace(groups=(*user.groups, get_volumes_group_id()))
     spec = TaskSpec(
         id=bundle.id,
-        command=(*container.command, *container.args),
+        command=get_argv(container),
         env=_build_environment(bundle, container, ports, context),
         directory=container.dir or str(context.work_dir),
         user=user,

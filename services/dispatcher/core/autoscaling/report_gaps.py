@@ -22,7 +22,7 @@ from swarmbus.dispatcher.core.base.pacing import get_heartbeat_period_s
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.liveness import is_node_ready, is_node_up, is_task_active
-from swarmbus.kit.model.objects import Node, Task
+from swarmbus.kit.model.objects import Node, Task, format_node_name
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
@@ -104,7 +104,7 @@ class ReportGapFinder:
         for node, lost_at in self._lost.values():
             is_recent = self._now - lost_at <= INTERVAL_MAX_S + averaged_s
             if is_recent and (node.id in hosts or _serves_any_port(node, port_constraints)):
-                return ReportGap(cause=f"node {node.name or node.id} was just lost", restarts_delay=False)
+                return ReportGap(cause=f"node {format_node_name(node)} was just lost", restarts_delay=False)
         return None
 
     def find_usage_gap(self, view: PlannerView, service_id: ServiceId) -> ReportGap | None:

@@ -14,7 +14,7 @@ from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node, is
 from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.liveness import is_node_ready, is_task_running
-from swarmbus.kit.model.objects import Node, Service, Task
+from swarmbus.kit.model.objects import Node, Service, Task, format_node_name
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import NodeState
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
@@ -56,7 +56,7 @@ def _describe_service_quorum_loss(view: StoreView, service: Service, node: Node)
     name = service.name
     text = f"{name} needs {needed} of its {replicas} slots, and would be left with {len(left)}:"
     local = format_name_list(f"{name}.{slot}" for slot in stopping)
-    text += f" {local} {'is' if len(stopping) == 1 else 'are'} on {node.name or node.id}"
+    text += f" {local} {'is' if len(stopping) == 1 else 'are'} on {format_node_name(node)}"
     down = [slot for slot in range(1, replicas + 1) if slot not in left and slot not in stopping]
     if down:
         names = (f"{name}.{slot}{_format_pinned_node_suffix(view, service, slot)}" for slot in down)
@@ -72,4 +72,4 @@ def _will_task_keep_running(view: StoreView, task: Task) -> bool:
 def _format_pinned_node_suffix(view: StoreView, service: Service, slot: int) -> str:
     pinned_node_id = find_pinned_node(view, service, slot)
     node = None if pinned_node_id is None else view.nodes.get(pinned_node_id)
-    return "" if node is None else f" on {node.name or node.id}"
+    return "" if node is None else f" on {format_node_name(node)}"

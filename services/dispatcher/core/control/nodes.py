@@ -21,7 +21,7 @@ from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.sites import NO_SITE, SITE_LABEL
-from swarmbus.kit.model.objects import ManagerStatus, Node, get_stack_name
+from swarmbus.kit.model.objects import ManagerStatus, Node, format_node_name, get_stack_name
 from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Availability, Reachability, Role, TaskState
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
@@ -56,7 +56,7 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
     reject(validate_node_spec(request.spec))
     _check_site(node, request.spec)
     if node.backed_up_at is not None and request.spec.desired_role is Role.MANAGER:
-        raise FailedPrecondition(f"cannot promote node {node.name or node.id}: first join its host to this cluster")
+        raise FailedPrecondition(f"cannot promote node {format_node_name(node)}: first join its host to this cluster")
     if node.spec.desired_role is Role.MANAGER and request.spec.desired_role is Role.WORKER:
         check_demotion(node, raft, _count_managers(view))
     is_being_drained = (
@@ -65,14 +65,14 @@ def update_node(view: StoreView, request: UpdateNodeRequest, raft: RaftStatus | 
     losses = list(describe_quorum_losses(view, node)) if is_being_drained and not request.force else []
     if losses:
         hint = "wait for the other slots to recover, or accept the outage: swarmctl node drain --force"
-        raise FailedPrecondition(f"{'; '.join(losses)}: {hint} {node.name or node.id}")
+        raise FailedPrecondition(f"{'; '.join(losses)}: {hint} {format_node_name(node)}")
     fresh = replace(node, spec=request.spec, manager_status=None)
     return build_update_result(fresh)
 
 
 def _check_site(node: Node, spec: NodeSpec) -> None:
     """Reject an invalid site, and a manager in a site: Raft and the remote API don't use the tunnel."""
-    site, name = spec.annotations.labels.get(SITE_LABEL, NO_SITE), node.name or node.id
+    site, name = spec.annotations.labels.get(SITE_LABEL, NO_SITE), format_node_name(node)
     is_new = site != node.spec.annotations.labels.get(SITE_LABEL, NO_SITE)
     if is_new and not re.fullmatch(r"[\w.:-]{1,64}", site, re.ASCII):
         raise InvalidArgument.at("site", "must have 1 to 64 letters, digits, or the characters ._:-", site)
@@ -99,17 +99,17 @@ def drain_and_demote_node(view: StoreView, node_id: NodeId, raft: RaftStatus | N
         check_demotion(node, raft, _count_managers(view))
     # Backups come first, because the remedy for volumes doesn't apply to the volume of a backup store.
     if backups := get_volume_protection().describe_data_on_node(view, node.id):
-        raise FailedPrecondition(f"node {node.name or node.id} {backups}{_ABANDON_BACKUPS_HINT}")
+        raise FailedPrecondition(f"node {format_node_name(node)} {backups}{_ABANDON_BACKUPS_HINT}")
     lost = describe_volumes_lost_with_node(view, node.id)
     if lost:
         raise FailedPrecondition(
-            f"node {node.name or node.id} has the last copy of {lost}: {_suggest_volume_remedy(view, node)}"
+            f"node {format_node_name(node)} has the last copy of {lost}: {_suggest_volume_remedy(view, node)}"
         )
     if directories := describe_directories_on_node(view, node.id):
         remedy = _suggest_finishing_move(view, node) or _MOVE_DIRECTORIES_HINT
-        raise FailedPrecondition(f"node {node.name or node.id} has the data in {directories}: {remedy}")
+        raise FailedPrecondition(f"node {format_node_name(node)} has the data in {directories}: {remedy}")
     if last_images:
-        raise FailedPrecondition(f"node {node.name or node.id} {_describe_lost_images(last_images)}")
+        raise FailedPrecondition(f"node {format_node_name(node)} {_describe_lost_images(last_images)}")
     spec = replace(node.spec, availability=Availability.DRAIN, desired_role=Role.WORKER)
     if node.spec == spec:
         return RequestResult(ops=(), obj=node)
@@ -198,7 +198,7 @@ def remove_node(
     If the node has more tasks than fit in one transaction, the control loop for lost nodes marks the rest.
     """
     node = find_node(view, request.node_id)
-    name = node.name or node.id
+    name = format_node_name(node)
     losses = (
         []
         if request.force

@@ -36,7 +36,7 @@ from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_active
 from swarmbus.kit.model.networking.network_drivers import is_overlay
-from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.objects import Node, format_node_name
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.states import Availability, Reachability
 from swarmbus.kit.model.status.disk_space import are_inodes_low, is_disk_low
@@ -62,7 +62,7 @@ from swarmbus.kit.model.typed_data.node_reports import FAILED_PROCESSES, HOST_FI
 
 
 def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
-    member, status, about = find_raft_member(context.raft, node.id), node.status, f"node {node.name or node.id}"
+    member, status, about = find_raft_member(context.raft, node.id), node.status, f"node {format_node_name(node)}"
     if has_duplicate_identity(node):
         yield _build_node_issue(
             "node", node, BAD, status.since, f"{about}: {status.message}", suggest(DUPLICATE_NODE_HINT)
@@ -105,7 +105,7 @@ def find_node_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
 
 
 def _find_process_issues(node: Node) -> Iterator[Issue]:
-    name = node.name or node.id
+    name = format_node_name(node)
     for process in FAILED_PROCESSES.read(node):
         remedy = suggest(
             f"find the cause in the log of {name}, such as with ",
@@ -122,7 +122,7 @@ def _find_forwarding_issues(context: IssueContext, node: Node) -> Iterator[Issue
         tasks = filter(is_task_active, context.state.tasks.get_node_tasks(node.id).values())
         networks = (context.state.networks.get(each.network_id) for task in tasks for each in task.networks)
         if any(each and is_overlay(each) and not each.spec.internal for each in networks):
-            name, (problem, remedy) = node.name or node.id, explain_blocked_forwarding(chain)
+            name, (problem, remedy) = format_node_name(node), explain_blocked_forwarding(chain)
             text, remedy = f"node {name}: {problem}", suggest(f"as root on {name}, run: ", remedy)
             issue = _build_node_issue("node", node, WARN, 0.0, text, remedy)
             yield replace(issue, id=f"{node.id}:firewall-{chain.replace(' ', '-')}")
@@ -141,7 +141,7 @@ def find_condition_issue(context: IssueContext, node_ids: Iterable[NodeId | None
 
 
 def _build_engine_issue(node: Node) -> Issue:
-    name = node.name or node.id
+    name = format_node_name(node)
     text = f"node {name} can't run containers: Docker isn't running or doesn't respond"
     remedy = suggest(
         f"start Docker on {name}, such as with ",
@@ -177,7 +177,7 @@ def _suggest_down_node_fix(context: IssueContext, node: Node) -> Remedy:
 
 def _find_disk_space_issues(context: IssueContext, node: Node) -> Iterator[Issue]:
     was_full = NodeCondition.DISK_FULL in get_node_conditions(node)
-    about, name = f"node {node.name or node.id} is low on", format_node_reference(context.view, node.id)
+    about, name = f"node {format_node_name(node)} is low on", format_node_reference(context.view, node.id)
     low = [each for each in context.disks.get(node.id, ()) if each.is_low]
     for disk in low:
         severity = BAD if disk.is_full(was_full=was_full) else WARN
@@ -232,7 +232,7 @@ def describe_expiry(at: float, now: float) -> str:
 
 def _build_node_issue(kind: str, node: Node, severity: str, since: float, text: str, remedy: Remedy) -> Issue:
     return Issue(
-        kind=kind, id=node.id, name=node.name or node.id, severity=severity, since=since, text=text, **remedy.fields
+        kind=kind, id=node.id, name=format_node_name(node), severity=severity, since=since, text=text, **remedy.fields
     )
 
 
@@ -246,7 +246,7 @@ def _suggest_former_node_fix(view: PlannerView, node: Node) -> Remedy:
 
 
 def diagnose_node(view: PlannerView, node: Node, placements: PlacementAnalyzer, now: float) -> Iterator[Issue]:
-    name = f"node {node.name or node.id}"
+    name = f"node {format_node_name(node)}"
     state = f"{format_node_state(node).lower()}, {node.spec.availability.value}"
     live = (t for t in view.tasks_of_node(node.id).values() if not t.status.state.terminal)
     tasks = [task for task in live if not outlasts_drain(view, task)]

@@ -41,7 +41,7 @@ from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.scheduler.site_avoidance import AVOIDS_SITES, list_avoided_nodes
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready
-from swarmbus.kit.model.objects import Node, Service, Task
+from swarmbus.kit.model.objects import Node, Service, Task, format_node_name
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.issues import NearestMiss, PlacementFailure
 from swarmbus.kit.model.status.node_status_messages import format_node_state
@@ -137,7 +137,7 @@ class PlacementAnalyzer:
             rejections=rejections,
             nearest=self._find_closest_matching_node(fleet, group, rows),
             unavailable_matches=matches,
-            outage=f"node {absent.name or absent.id} is {describe_node_outage(absent)}" if absent else "",
+            outage=f"node {format_node_name(absent)} is {describe_node_outage(absent)}" if absent else "",
         )
 
     def _find_closest_matching_node(self, fleet: NodeIndex, group: SchedulingGroup, rows: int) -> NearestMiss | None:

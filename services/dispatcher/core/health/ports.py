@@ -32,7 +32,7 @@ from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX
 from swarmbus.kit.model.networking.ingress import effective_port, get_effective_ports
 from swarmbus.kit.model.networking.port_coverage import UNPUBLISHED_LABEL, format_port_numbers
 from swarmbus.kit.model.networking.port_policies import HTPASSWD_HINT, parse_forward_auth
-from swarmbus.kit.model.objects import Node, Service, get_stack_name
+from swarmbus.kit.model.objects import Node, Service, format_node_name, get_stack_name
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import as_final
@@ -92,7 +92,7 @@ def diagnose_published_ports(
 
 
 def diagnose_node_gateway(view: PlannerView, node: Node, problems: Sequence[PortProblem]) -> Iterator[Issue]:
-    name = node.name or node.id
+    name = format_node_name(node)
     for problem in problems:
         if problem.service_id.startswith(RESERVED_ID_PREFIX):
             continue  # Such a route is meant to reject its clients.

@@ -14,6 +14,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.store import Member
 from swarmbus.kit.model.liveness import is_node_ready, is_node_up
 from swarmbus.kit.model.networking.sites import get_site
+from swarmbus.kit.model.objects import format_node_name
 from swarmbus.kit.model.states import Reachability, Role
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by
@@ -61,7 +62,7 @@ def find_former_manager_issues(context: IssueContext) -> Iterator[Issue]:
         node = context.state.nodes.get(node_id)
         if node is None or node.spec.desired_role is not Role.MANAGER or not is_node_ready(node):
             continue
-        name, reference = node.name or node.id, format_node_reference(context.view, node.id)
+        name, reference = format_node_name(node), format_node_reference(context.view, node.id)
         remedy = suggest(
             "run ",
             swarmctl("node demote", reference),

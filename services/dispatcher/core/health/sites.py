@@ -19,10 +19,10 @@ from swarmbus.kit.model.firewall.report import find_firewall_block
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_active
 from swarmbus.kit.model.networking.sites import find_relay, get_site, supports_sites
-from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.objects import Node, Service, format_node_name
 from swarmbus.kit.model.states import Protocol, Role
 from swarmbus.kit.model.status.health_summary import WARN
-from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_name
+from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, get_remedy, host_command, suggest, swarmctl
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL, TUNNEL
 

@@ -63,7 +63,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.task_reports import OUT_OF_MEMORY_S
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active, is_task_running
-from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.objects import Service, Task, format_node_name
 from swarmbus.kit.model.specs import ReplicatedJob, is_global, is_job
 from swarmbus.kit.model.states import RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import (
@@ -175,7 +175,7 @@ def _find_tasks_on_failed_nodes(context: IssueContext, service: Service) -> Iter
             if task.service_id != service.id or not is_task_running(task):
                 continue
             if is_node_down(node):
-                text = f"node {node.name or node.id} is {format_node_state(node).lower()}"
+                text = f"node {format_node_name(node)} is {format_node_state(node).lower()}"
                 yield _Problem(task, "node down", text)
             elif (finding := diagnose_engine_wait(context.view, task, node)) is not None:
                 # With live restore, the container may still serve.

@@ -36,7 +36,7 @@ from swarmbus.kit.model.liveness import (
     is_task_on_node,
     is_task_running,
 )
-from swarmbus.kit.model.objects import Node, Service, Task
+from swarmbus.kit.model.objects import Node, Service, Task, format_node_name
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command
 from swarmbus.kit.model.specs import Dependency, is_job
 from swarmbus.kit.model.states import DependencyCondition, RestartCondition, TaskState
@@ -230,7 +230,7 @@ def diagnose_engine_wait(view: PlannerView, task: Task, node: Node) -> Issue | N
     template = get_task_spec(view, task) if is_engine_down(node) else None
     if template is None or template.task.driver != ENGINE_DRIVER:
         return None
-    name = node.name or node.id
+    name = format_node_name(node)
     remedy = suggest(f"start Docker on {name}, such as with ", host_command("systemctl start docker"))
     return _build_task_finding(view, task, f"a running Docker engine on node {name}", remedy=remedy)
 
@@ -406,7 +406,7 @@ def _suggest_restart_fix(view: PlannerView, service: Service, task: Task) -> Rem
 def _describe_node_wait(node: Node | None, task: Task) -> str:
     if node is None:
         return f"node {task.node_id}, which was removed from the cluster"
-    return f"node {node.name or node.id}, which is {format_node_state(node).lower()}, to reconnect"
+    return f"node {format_node_name(node)}, which is {format_node_state(node).lower()}, to reconnect"
 
 
 def _build_task_finding(

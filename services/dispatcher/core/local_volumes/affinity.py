@@ -37,6 +37,7 @@ from swarmbus.kit.model.objects import (
     Service,
     SpecVersion,
     Task,
+    format_node_name,
 )
 from swarmbus.kit.model.specs import (
     Replicated,
@@ -417,7 +418,7 @@ def describe_volume_wait_reason(view: StoreView, volumes: list[LocalVolume]) -> 
     if first.node_id == UNKNOWN_NODE:
         return f"its volume {first.name}, whose location is not known since the cluster was restored"
     if node is not None and node.backed_up_at is not None:
-        return f"its volume {first.name}, which was on node {node.name or node.id} at the time of the cluster backup"
+        return f"its volume {first.name}, which was on node {format_node_name(node)} at the time of the cluster backup"
     if node is None:
         state = "no longer in the cluster"
     elif node.spec.availability is Availability.DRAIN:

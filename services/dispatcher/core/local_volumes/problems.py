@@ -52,7 +52,7 @@ from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId
 from swarmbus.kit.model.liveness import is_node_up, is_task_active, is_task_live
-from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
+from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task, format_node_name
 from swarmbus.kit.model.specs import is_global
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.issues import Issue
@@ -284,7 +284,7 @@ def _suggest_host_fix(view: StoreView, key: VolumeKey, hosts: Sequence[Node]) ->
         pin = suggest(format_volume_pin_command(view, copies), " if that copy is current")
     else:
         pin = suggest(swarmctl("volume pin --force", key.name, Placeholder("NODE")), " to start with an empty volume")
-    names = format_name_list(each.name or each.id for each in hosts)
+    names = format_name_list(format_node_name(each) for each in hosts)
     remove = swarmctl("node rm", Placeholder("ID"))
     return suggest(f"join {names} to this cluster, and run ", remove, " for each host that is lost. Or run ", pin)
 
@@ -443,7 +443,7 @@ def _suggest_volume_fix(view: StoreView, service: str, volumes: Sequence[LocalVo
             if volume.node_id == UNKNOWN_NODE and have_other_hosts_rejoined(view, UNKNOWN_NODE):
                 join = "join any host that is newer than the cluster backup"
             elif volume.node_id != UNKNOWN_NODE and has_host_rejoined(view, volume.node_id):
-                names = format_name_list(each.name or each.id for each in list_absent_hosts(view))
+                names = format_name_list(format_node_name(each) for each in list_absent_hosts(view))
                 join = names and f"join {names}, which may have a newer copy"
             return _suggest_lost_volume_fix(view, volume, service or "its tasks", join, discard)
     other = next((volume for volume in volumes if volume.node_id != pinned.node_id), None)

@@ -32,7 +32,7 @@ from swarmbus.dispatcher.core.local_volumes.writers import list_sharing_warnings
 from swarmbus.dispatcher.core.tasks.eligible_nodes import list_unmet_constraints
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import DataMount, list_slot_volume_mounts
-from swarmbus.kit.model.objects import LocalVolume, Service
+from swarmbus.kit.model.objects import LocalVolume, Service, format_node_name
 from swarmbus.kit.model.specs import ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import NO_PIN_OPTION, find_local_volume_mounts, is_app_directory
@@ -144,7 +144,7 @@ def _unmet_constraint_notices(view: StoreView, spec: ServiceSpec, service_id: st
             unmet = list_unmet_constraints(node, spec)
             if unmet:
                 yield (
-                    f"{name}.{slot} will wait: its volume {volume.name} is on {node.name or node.id}, which does not satisfy"
+                    f"{name}.{slot} will wait: its volume {volume.name} is on {format_node_name(node)}, which does not satisfy"
                     f" {', '.join(unmet)}"
                 )
 

@@ -24,7 +24,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.liveness import is_node_up, is_task_running
 from swarmbus.kit.model.objects import Object, Service, Task
 from swarmbus.kit.model.status.latency import BUCKETS
-from swarmbus.kit.model.validation.validate_scaling import has_counted_port
+from swarmbus.kit.model.validation.validate_scaling import list_counted_ports
 from swarmbus.kit.state.state import StoreState
 
 GRACE_S = 2.0
@@ -245,7 +245,7 @@ class HistoryRecorder:
     def _is_counted(self, service: Service, cached: dict[ServiceId, tuple[int, bool]]) -> bool:
         known = cached.get(service.id)
         if known is None or known[0] != service.meta.version:
-            known = (service.meta.version, has_counted_port(service.spec))
+            known = (service.meta.version, bool(list_counted_ports(service.spec)))
         self._counted[service.id] = known
         return known[1]
 

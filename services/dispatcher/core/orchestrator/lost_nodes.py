@@ -24,7 +24,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import with_task_state
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_up, is_task_on_node
 from swarmbus.kit.model.objects import Cluster, Node, RevokedCertificate
-from swarmbus.kit.model.states import NodeState, Role, TaskState
+from swarmbus.kit.model.states import UNREACHABLE_STATES, Role, TaskState
 from swarmbus.kit.model.validation.cluster_size_limits import with_revoked_certificate
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
@@ -32,7 +32,6 @@ from swarmbus.kit.state.tables import Table
 ORPHAN_AFTER_S = 24 * 3600.0
 REMOVED_MAX = 100
 """The maximum number of nodes to remove in one transaction. The rest are removed in later transactions."""
-UNREACHABLE = frozenset({NodeState.DOWN, NodeState.DISCONNECTED})
 NODE_REMOVED_ERROR = "node was removed from the cluster"
 NODE_UNREACHABLE_ERROR = "node was unreachable for a day"
 NODE_ARCHIVED_ERROR = "node was archived because it remained unreachable"
@@ -60,7 +59,7 @@ class LostNodeLoop:
         unreachable: dict[NodeId, None] = {}
         for nodes in iter_batches(view.nodes.values()):
             yield
-            unreachable.update({node.id: None for node in nodes if node.status.state in UNREACHABLE})
+            unreachable.update({node.id: None for node in nodes if node.status.state in UNREACHABLE_STATES})
         gone: dict[NodeId, None] = {}
         for batch in iter_batches(view.tasks.values()):
             yield
@@ -71,8 +70,8 @@ class LostNodeLoop:
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         obj = event.object
         if isinstance(obj, Cluster):
-            return [node.id for node in view.nodes.values() if node.status.state in UNREACHABLE]
-        lost = event.new is None or (isinstance(obj, Node) and obj.status.state in UNREACHABLE)
+            return [node.id for node in view.nodes.values() if node.status.state in UNREACHABLE_STATES]
+        lost = event.new is None or (isinstance(obj, Node) and obj.status.state in UNREACHABLE_STATES)
         return (obj.id,) if lost else ()
 
     def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> Slices[ReconcilePlan]:
@@ -85,7 +84,7 @@ class LostNodeLoop:
             if node is None:
                 steps += _mark_tasks_orphaned(view, key, now, NODE_REMOVED_ERROR)
                 continue
-            if node.status.state not in UNREACHABLE or node.backed_up_at is not None:
+            if node.status.state not in UNREACHABLE_STATES or node.backed_up_at is not None:
                 continue
             archive_at, remove_at = _archive_and_removal_times(cluster, node)
             if self._pinning.has_last_copy(view, node.id):

@@ -37,7 +37,7 @@ from swarmbus.kit.model.releases.records import (
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.registry_logins import get_login, without_login
 from swarmbus.kit.model.security.users import User, UserRole, decode_user
-from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import TaskState
@@ -170,7 +170,7 @@ def _with_configs_of(state: StoreState, spec: ServiceSpec, earlier: ServiceSpec 
     used = {each.config_id for each in container.configs}
     ids = {each.superseded_by: each.id for each in named if each is not None and each.superseded_by in used}
     configs = tuple(replace(each, config_id=ids.get(each.config_id, each.config_id)) for each in container.configs)
-    return replace_task(spec, container=replace(container, configs=configs))
+    return replace_container(spec, configs=configs)
 
 
 # -- who wrote a release's specs

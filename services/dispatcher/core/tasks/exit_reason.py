@@ -5,7 +5,7 @@ The phrase appears in the status of failed updates, in ``swarmctl why``, and in 
 
 from __future__ import annotations
 
-from swarmbus.kit.model.objects import Task
+from swarmbus.kit.model.objects import Task, format_node_name
 from swarmbus.kit.model.status.reasons import describe_reason
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.status.status_text import has_exit_code
@@ -25,5 +25,5 @@ def describe_task_location(view: StoreView, task: Task) -> str:
     """Return a task's short name and its node: ``web.1 on n2``."""
     service, node = view.services.get(task.service_id), get_task_node(view, task)
     name = task.service_id if service is None else service.name
-    node_suffix = "" if node is None else f" on {node.name or node.id}"
+    node_suffix = "" if node is None else f" on {format_node_name(node)}"
     return f"{name}.{task.slot}{node_suffix}" if task.slot else f"{name}{node_suffix}"

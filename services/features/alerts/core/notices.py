@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmbus.features.alerts.core.notifications import REPORTED_MAX, issue_matches_alert
 from swarmbus.features.alerts.messages import AlertNotices
 from swarmbus.features.alerts.records import decode_alert
-from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.objects import Node, format_node_name
 from swarmbus.kit.model.status.downtime import describe_return, find_recent_downtime
 from swarmbus.kit.model.status.health_summary import WARN
 from swarmbus.kit.model.status.issues import Issue
@@ -34,7 +34,7 @@ def _build_notice(node: Node, downtime: Downtime) -> Issue:
     return Issue(
         kind="node",
         id=f"{node.id}:off-{downtime.until}",
-        name=node.name or node.id,
+        name=format_node_name(node),
         severity=WARN,
         since=float(downtime.since),
         text=describe_return(node, downtime),

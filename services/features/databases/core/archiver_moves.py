@@ -12,7 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from typing import Final
 
@@ -73,7 +73,13 @@ def list_due_operations(view: StoreView, now: float) -> Iterator[tuple[str, Arch
         else:
             kind, volume = EXPIRY_KIND, _find_expired_archive(view, database, now)
         is_running = archiver.spec.mode != Replicated(replicas=0) and not database.is_stopped
-        if volume and is_running and is_serving(view, server) and not _must_wait(view, database.name, kind, now):
+        subjects = {database.name, definitions.get_archiver_name(database.name)}
+        if (
+            volume
+            and is_running
+            and is_serving(view, server)
+            and not must_wait(view, subjects, kind, now - RETRY_S[kind])
+        ):
             yield kind, ArchiveRequest(name=database.name, volume=volume)
 
 
@@ -119,14 +125,15 @@ def _find_expired_archive(view: StoreView, database: Database, now: float) -> st
     return ""
 
 
-def _must_wait(view: StoreView, name: str, kind: str, now: float) -> bool:
-    operations = (each.operation for each in decode_operations(view.resources.values()))
-    return any(
-        each.state.is_active
-        or (each.kind == kind and each.state is OperationState.FAILED and now < each.finished_at + RETRY_S[kind])
-        for each in operations
-        if {name, definitions.get_archiver_name(name)} & {*each.scope.subjects}
-    )
+def must_wait(view: StoreView, subjects: Set[str], kind: str, failed_after: float) -> bool:
+    """Return whether one of the subjects has an active operation, or one of this kind that failed after a time."""
+    for record in decode_operations(view.resources.values()):
+        operation = record.operation
+        has_failed = operation.kind == kind and operation.state is OperationState.FAILED
+        is_blocking = operation.state.is_active or (has_failed and failed_after < operation.finished_at)
+        if is_blocking and not subjects.isdisjoint(operation.scope.subjects):
+            return True
+    return False
 
 
 class RemovedArchiveLoop:

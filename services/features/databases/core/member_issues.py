@@ -27,7 +27,7 @@ from swarmbus.features.databases.core.replication import Observation, Replicatio
 from swarmbus.features.databases.core.service_keys import ORIGIN
 from swarmbus.features.databases.records import Database
 from swarmbus.kit.messages.issues import Issue
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, format_node_name
 from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
@@ -133,7 +133,7 @@ def _find_lost_redundancy(
     critical = replication.find_node_needed_for_quorum(seen, seen.pinned_nodes.values(), voters)
     if lost:
         slot, node = lost[0]
-        since, reason = node.status.since, f"member {slot} on {node.name or node.id} is down"
+        since, reason = node.status.since, f"member {slot} on {format_node_name(node)} is down"
         remedy = suggest(
             f"start {format_node_reference(context.view, node.id)} again, or add a node; while the other two "
             f"members run, a spare node takes over after {REPLACE_AFTER_S / 60:.0f} minutes"

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.archiver_moves import must_wait
 from swarmbus.features.databases.core.member_replacement import is_serving
 from swarmbus.features.databases.core.remote_copies import parse_copy_tags
 from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
@@ -21,7 +22,6 @@ from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX,
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.paused_activities import Activity, is_paused
-from swarmbus.kit.model.stored_operations import OperationState, decode_operations
 from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.view import StoreView
@@ -53,7 +53,8 @@ def list_due_job_updates(view: StoreView, now: float) -> Iterator[tuple[str, Job
     servers = {each.name: each for each in view.services.values() if DEFINITION.is_set(each.spec)}
     for name in sorted({*jobs, *servers}):
         is_due = name not in servers or _needs_other_job(view, servers[name], jobs.get(name, []), now)
-        if is_due and not _must_wait(view, request := JobRequest(name=name), now):
+        request = JobRequest(name=name)
+        if is_due and not must_wait(view, {name, request.subject}, JOB_KIND, now - RETRY_S):
             yield JOB_KIND, request
 
 
@@ -74,13 +75,3 @@ def _needs_other_job(view: StoreView, server: Service, jobs: list[Service], now:
     # The hook that writes the dump needs a running server.
     copies = [(copy.name, bool(copy.before)) for job in jobs if (copy := job.spec.task.copies)]
     return copies != [(database.instance.data_volume, not database.is_stopped)]
-
-
-def _must_wait(view: StoreView, request: JobRequest, now: float) -> bool:
-    for record in decode_operations(view.resources.values()):
-        operation = record.operation
-        has_failed = operation.kind == JOB_KIND and operation.state is OperationState.FAILED
-        is_blocking = operation.state.is_active or (has_failed and now < operation.finished_at + RETRY_S)
-        if is_blocking and {request.name, request.subject} & {*operation.scope.subjects}:
-            return True
-    return False

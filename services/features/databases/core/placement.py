@@ -12,7 +12,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.networking.sites import get_site
-from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.objects import Node, format_node_name
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Availability, Role
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
@@ -90,7 +90,7 @@ def check_high_availability(nodes: Iterable[Node], database: Database, architect
 
 
 def _join_names(nodes: Sequence[Node], separator: str) -> str:
-    return separator.join(each.name or each.id for each in nodes)
+    return separator.join(format_node_name(each) for each in nodes)
 
 
 def _build_error(database: Database, reason: str, hint: str) -> FailedPrecondition:

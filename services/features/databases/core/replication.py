@@ -23,7 +23,7 @@ from swarmbus.features.databases.task_contract import ROLE_FACT, STANDBYS_FACT, 
 from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.model.ids import NodeId, TaskId
 from swarmbus.kit.model.liveness import has_process, is_node_ready
-from swarmbus.kit.model.objects import Node, Task
+from swarmbus.kit.model.objects import Node, Task, format_node_name
 from swarmbus.kit.model.states import UNREACHABLE_STATES, Reachability, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.syntax.time_format import format_size
@@ -215,7 +215,7 @@ def _judge_survival(
             return Survival.NO, f"member {task.slot} is stopping"
     for node in (seen.nodes[each] for each in sorted(node_ids)):
         if not is_node_ready(node):
-            return Survival.UNKNOWN, f"node {node.name or node.id} is not connected"
+            return Survival.UNKNOWN, f"node {format_node_name(node)} is not connected"
     if not all(each.is_synchronous and each.role is MemberState.STANDBY for each in standbys):
         return Survival.UNKNOWN, "a member has no current status report"
     certain = [each.id for each in seen.managers if _can_vote(each)]

@@ -57,7 +57,7 @@ from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, P
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready
-from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.objects import Node, Service, format_node_name
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot
 from swarmbus.kit.model.spec_edits import replace_task
@@ -756,7 +756,7 @@ async def _choose_valkey_destination(context: Context, database: Database, known
 
 
 def _name_store(node: Node) -> RemoteBackup:
-    return RemoteBackup(to=f"{node.name or node.id}:{destinations.STORE_VOLUME}")
+    return RemoteBackup(to=f"{format_node_name(node)}:{destinations.STORE_VOLUME}")
 
 
 async def _ensure_job_image(context: Context, database: Database, job: Service) -> str:

@@ -35,7 +35,7 @@ from swarmbus.kit.model.objects import (
 )
 from swarmbus.kit.model.security.users import decode_user, is_user_resource
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob, is_job
-from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, TaskState
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, parse_registry_host
 from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
@@ -52,7 +52,6 @@ OUTAGE_INTERVAL_S: Final = 3600.0
 """The minimum time between uploads that only record an outage, so that a flapping service causes few."""
 _STABLE_S: Final = 60.0
 _UNAVAILABLE_MAX: Final = 1000
-_ACTIVE_UPDATES: Final = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
 
 
 class CapturedState(Struct, frozen=True, kw_only=True):
@@ -172,7 +171,7 @@ def _find_unavailable_services(view: StoreView, now: float) -> Iterator[str]:
         service, tasks = view.services[service_id], view.tasks_of_service(service_id).values()
         spec = service.spec
         # A release can stop the old task first, and a recovery restores a version that may work.
-        is_updating = service.update_status is not None and service.update_status.state in _ACTIVE_UPDATES
+        is_updating = service.update_status is not None and service.update_status.state in UPDATES_IN_PROGRESS
         if is_job(spec) or is_updating or any(_is_working(each, now) for each in tasks):
             continue
         if any(_is_first_attempt(each) for each in tasks):

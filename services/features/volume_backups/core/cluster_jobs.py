@@ -39,6 +39,7 @@ from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service
 from swarmbus.kit.model.restored_services import belongs_to_command
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -286,7 +287,7 @@ def with_lost_snapshot(job: ServiceSpec, lost: Mapping[str, str]) -> ServiceSpec
     env = {each.partition("=")[0]: each for each in job.task.container.env}
     env[LOST_SNAPSHOT] = f"{LOST_SNAPSHOT}={lost[backup.repository]}"
     container = replace(job.task.container, env=tuple(env.values()))
-    return replace(job, task=replace(job.task, container=container))
+    return replace_task(job, container=container)
 
 
 def list_job_repositories(view: StoreView) -> set[str]:

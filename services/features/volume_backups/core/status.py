@@ -51,7 +51,7 @@ from swarmbus.kit.messages.volumes import (
     VolumeProblem,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.objects import JobStatus, Service, Task
+from swarmbus.kit.model.objects import JobStatus, Service, Task, format_node_name
 from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot, parse_restore_test_failure
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.backup_messages import EARLIER_INSTANT, reports_earlier_instant, reports_inconsistency
@@ -216,7 +216,7 @@ def _inspect_store(view: StoreView, backup: Backup, ref: str) -> tuple[Outage | 
     host = None if store is None else view.nodes.get(NodeId(store[1].node_id))
     if outage and host and host.backed_up_at is not None and is_lost_since_restore(view, backup.volume):
         # Without the volume, there is nothing to back up to a new destination.
-        join = suggest(f"join {host.name or host.id} to this cluster with its state directory")
+        join = suggest(f"join {format_node_name(host)} to this cluster with its state directory")
         outage = Outage(cause=outage.cause, remedy=join)
     store_tasks = () if store is None else view.tasks_of_service(store[0].id).values()
     started_at = [task.status.applied_at for task in store_tasks if task.status.state is TaskState.RUNNING]

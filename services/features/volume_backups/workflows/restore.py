@@ -213,7 +213,7 @@ async def watch_restore(
     note = "stopped waiting; the cluster finishes the restore. `swarmctl volume ls` shows the result"
     try:
         context.output.on_interrupt = note
-        restored = await finish_restore(context, key, request, job)
+        restored = await finish_restore(context, request, job)
         context.output.on_interrupt = note
         overdue_at = context.clock.monotonic() + VOLUME_WAIT_S
         while RESTORE_APPLIED_LABEL not in (await client.services.get(job.id)).spec.annotations.labels:
@@ -340,7 +340,7 @@ async def start_restore(
     return await services.create(jobs.with_image(spec, image or request.source.image))
 
 
-async def finish_restore(context: Context, key: VolumeKey, request: BackupSelection, job: Service) -> RestoredSnapshot:
+async def finish_restore(context: Context, request: BackupSelection, job: Service) -> RestoredSnapshot:
     """Wait for a restore job; raises FailedPrecondition if it fails or restores the wrong snapshot."""
     try:
         task = await wait_for_run(context, job)

@@ -35,7 +35,7 @@ from swarmbus.kit.model import specs
 from swarmbus.kit.model.data_mounts import get_node_template_fields, list_slot_volume_mounts
 from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
-from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.objects import Node, Service, format_node_name
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
@@ -364,7 +364,7 @@ class _RestoreTest:
     async def restore_backup(self, request: restore.BackupSelection) -> str:
         started_at = self._clock.monotonic()
         try:
-            self._node, snapshot, _ = await restore.finish_restore(self._context, self._key, request, self._job)
+            self._node, snapshot, _ = await restore.finish_restore(self._context, request, self._job)
         except restore.AmbiguousSelection:
             raise
         except FailedPrecondition:
@@ -372,9 +372,7 @@ class _RestoreTest:
             raise
         await restore.wait_for_volume(self._context, self._key, self._node)
         node, restored = await self._client.nodes.get(self._node), restore.describe_snapshot(snapshot)
-        return (
-            f": {restored} was restored on {node.name or node.id} in {format_age(self._clock.monotonic() - started_at)}"
-        )
+        return f": {restored} was restored on {format_node_name(node)} in {format_age(self._clock.monotonic() - started_at)}"
 
     async def start_service(self, user: VolumeUser, timeout_s: float) -> str:
         self._context.output.print_to_stderr(f"starting {user.service.name} on the restored volume as {self._key.name}")

@@ -20,7 +20,7 @@ from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.networking.sites import get_site
-from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus, Service
+from swarmbus.kit.model.objects import Node, NodeDescription, NodeStatus, Service, format_node_name
 from swarmbus.kit.model.specs import PortConfig, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, NodeState, Protocol, PublishMode
 from swarmbus.kit.model.status.node_conditions import ENGINE_DRIVER
@@ -58,7 +58,7 @@ class BlockedPort(NamedTuple):
     @property
     def text(self) -> str:
         """A sentence without a final period, such as ``the firewall of node n1 blocks port 80/tcp``."""
-        names = sorted(each.name or each.id for each in self.nodes)
+        names = sorted(format_node_name(each) for each in self.nodes)
         subject = f"the firewall of node{'s' * (len(names) > 1)} {format_names(names, NAMES_MAX)}"
         subject = subject if names else "this host's firewall"
         ports = f"port{'s' * (self.last > self.first)} {self.ports}"

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from swarmbus.kit.model.specs import TaskSpec
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.specs import TaskSpec, get_argv
+from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.task_declarations import find_required_node
 from swarmbus.kit.model.text import parse_assignments
 
@@ -22,14 +22,14 @@ _KINDS_WITHOUT_PARAMETERS: Final = {
 
 def recognize_command(task: TaskSpec) -> tuple[str, dict[str, Any]]:
     """Return the kind that a template should declare, or an empty string, and its parameters."""
-    copy, command = task.copies, (*task.container.command, *task.container.args)
+    copy, command = task.copies, get_argv(task.container)
     program, arguments = command[:3], command[3:]
     if copy is None:
         if program == ("swarmctl", "volume", "store"):
             path = "@volume" if command[-1] == "{{.Task.Volume}}/repositories" else command[-1]
             return "backup-store", {"node_id": find_required_node(task), "path": path}
         return next((kind for known, kind in _KINDS_WITHOUT_PARAMETERS.items() if known == program), ""), {}
-    volume = VolumeKey(engine=copy.engine, name=copy.name)
+    volume = get_volume_key(copy)
     if copy.moves_to:
         return "move-send", {"volume": volume, "target": copy.moves_to, "is_final": copy.stop}
     if copy.is_new and program == ("swarmctl", "volume", "receive"):

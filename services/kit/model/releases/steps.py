@@ -14,7 +14,7 @@ from swarmbus.kit.model.releases.records import (
     ReleaseStep,
     is_same_deployment,
 )
-from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
@@ -53,7 +53,7 @@ def resolve_secret_and_config_ids(spec: ServiceSpec, ids: Mapping[tuple[str, str
         replace(use, config_id=ConfigId(ids.get(("config", use.config_name), use.config_id)))
         for use in container.configs
     )
-    return replace_task(spec, container=replace(container, secrets=secrets, configs=configs))
+    return replace_container(spec, secrets=secrets, configs=configs)
 
 
 def after_rotations(plan: ReleasePlan, spec: ServiceSpec) -> ServiceSpec:

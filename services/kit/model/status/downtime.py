@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.objects import Node, format_node_name
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
 from swarmbus.kit.model.typed_data.node_reports import LAST_DOWNTIME
 from swarmbus.kit.model.typed_data.report_types import Downtime
@@ -26,4 +26,4 @@ def format_downtime(downtime: Downtime) -> str:
 
 
 def describe_return(node: Node, downtime: Downtime) -> str:
-    return f"node {node.name or node.id} was off for {format_downtime(downtime)}"
+    return f"node {format_node_name(node)} was off for {format_downtime(downtime)}"

@@ -32,10 +32,6 @@ def has_duplicate_identity(node: Node) -> bool:
     return get_node_reason(node.status).code is ReasonCode.DUPLICATE_IDENTITY
 
 
-def format_node_name(node: Node) -> str:
-    return node.name or node.id
-
-
 def format_node_state(node: Node) -> str:
     """Return a node's state for display."""
     if node.backed_up_at is not None:

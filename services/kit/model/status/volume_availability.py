@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready
-from swarmbus.kit.model.objects import LocalVolume, Node
+from swarmbus.kit.model.objects import LocalVolume, Node, format_node_name
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.node_status_messages import expected_by
 
@@ -57,4 +57,4 @@ def get_volume_node_name(volume: LocalVolume, nodes: Nodes) -> str:
 
 def get_node_display_name(node_id: NodeId, nodes: Nodes) -> str:
     node = nodes.get(node_id)
-    return node_id if node is None else node.name or node.id
+    return node_id if node is None else format_node_name(node)

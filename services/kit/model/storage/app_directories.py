@@ -15,7 +15,7 @@ from typing import Final
 
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.problems import Problems
-from swarmbus.kit.model.specs import TaskSpec
+from swarmbus.kit.model.specs import TaskSpec, get_argv
 from swarmbus.kit.model.text import format_names, parse_assignments
 from swarmbus.kit.model.value import Value
 
@@ -124,7 +124,7 @@ def declares_data(task: TaskSpec) -> bool:
 
 def find_member_directory(task: TaskSpec) -> str:
     """Return the directory of a workspace's member, to which its Procfile lines first change, or an empty string."""
-    script = (*task.container.command, *task.container.args)[-1:]
+    script = get_argv(task.container)[-1:]
     found = re.match(r"cd (?:([\w@+=./-]+)|'([^'\n]+)')\n", "".join(script))
     return found[1] or found[2] if found else ""
 

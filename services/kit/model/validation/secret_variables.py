@@ -12,10 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from msgspec.structs import replace
-
 from swarmbus.kit.model.problems import Problems
-from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.syntax import template_parser
 from swarmbus.kit.model.validation.template_limits import spec_template_limits
@@ -35,7 +33,7 @@ def allow_secret_variables(spec: ServiceSpec) -> ServiceSpec:
         return spec
     container = spec.task.container
     labels = {**container.labels, SECRET_VARIABLES_LABEL: "true"}
-    return replace_task(spec, container=replace(container, labels=labels))
+    return replace_container(spec, labels=labels)
 
 
 def are_secret_variables_allowed(task: TaskSpec) -> bool:

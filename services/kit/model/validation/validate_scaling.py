@@ -9,7 +9,7 @@ from typing import Final
 from swarmbus.kit.model.networking.port_coverage import list_written_ports
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.scaling_specs import Autoscale, ScaleTarget
-from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
+from swarmbus.kit.model.specs import Global, PortConfig, Replicated, ServiceSpec
 from swarmbus.kit.model.states import DataPlane, Protocol, PublishMode, RestartCondition, UpdateOrder
 from swarmbus.kit.model.storage.local_volumes import (
     NO_PIN_OPTION,
@@ -72,7 +72,7 @@ def _check_autoscale(problems: Problems, spec: ServiceSpec, autoscale: Autoscale
             problems.add(path, "repeats a target", target.metric, "remove one of them")
     # A service's own metrics can't wake it, because it has no task to run their commands in.
     sources = {name.lower() for name in list_target_services(spec)}
-    if autoscale.min_replicas == 0 and not sources - {spec.annotations.name.lower()} and not has_counted_port(spec):
+    if autoscale.min_replicas == 0 and not sources - {spec.annotations.name.lower()} and not list_counted_ports(spec):
         reason = f"nothing can wake the service: scaling to zero {_NO_PORT}"
         problems.add("autoscale", reason, formatted, f"{_PORT_HINT}, or add a target on another service's metric")
 
@@ -88,7 +88,7 @@ def _check_target(problems: Problems, path: str, spec: ServiceSpec, target: Scal
         problems.add(path, "only cpu and memory targets can be percentages", formatted, "remove the percent sign")
     elif not TARGET_MIN <= target.value <= most:
         problems.add(path, f"must be between {TARGET_MIN:g} and {most:.0f}", formatted)
-    elif metric in {REQUESTS, REQUEST_RATE} and not has_counted_port(spec):
+    elif metric in {REQUESTS, REQUEST_RATE} and not list_counted_ports(spec):
         problems.add(path, _NO_PORT, formatted, f"{_PORT_HINT}, or use a cpu target")
     elif metric == MEMORY and not target.is_percent and target.value < MEMORY_TARGET_BYTES_MIN:
         problems.add(path, "is less than 1 MiB", formatted, "add a unit, as in memory=512m or memory=70%")
@@ -101,15 +101,15 @@ def _check_target(problems: Problems, path: str, spec: ServiceSpec, target: Scal
         problems.add(path, "a percentage needs a memory reservation or limit", formatted, hint)
 
 
-def has_counted_port(spec: ServiceSpec) -> bool:
-    """Return whether a service has a port whose requests gateways can count and hold."""
-    ports = list_written_ports(spec)
-    return any(
-        port.protocol is Protocol.TCP
+def list_counted_ports(spec: ServiceSpec) -> list[PortConfig]:
+    """Return a service's ports whose requests gateways can count and hold."""
+    return [
+        port
+        for port in list_written_ports(spec)
+        if port.protocol is Protocol.TCP
         and port.publish_mode is PublishMode.INGRESS
         and port.ingress.plane is not DataPlane.NFT
-        for port in ports
-    )
+    ]
 
 
 def _check_duration(problems: Problems, path: str, duration_s: float) -> None:

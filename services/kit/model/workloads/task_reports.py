@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.kit.model.problems import Problems
-from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.text import truncate
 from swarmbus.kit.model.value import Value
@@ -72,7 +72,7 @@ def with_status_command(spec: ServiceSpec, command: str) -> ServiceSpec:
     labels = {key: value for key, value in container.labels.items() if key != STATUS_COMMAND_LABEL}
     if command:
         labels[STATUS_COMMAND_LABEL] = command
-    return replace_task(spec, container=replace(container, labels=labels))
+    return replace_container(spec, labels=labels)
 
 
 def get_status_command(task: TaskSpec) -> str:

@@ -55,12 +55,6 @@ def compute_fingerprint(spec: ServiceSpec) -> str:
     return hashlib.sha256(serialized.encode()).hexdigest()[:_FINGERPRINT_LENGTH]
 
 
-def follow_fingerprint(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
-    """Return ``new``, marked so that its differences from ``old`` don't count as manual changes."""
-    is_as_deployed = get_stored_fingerprint(old) == compute_fingerprint(old)
-    return with_fingerprint(new, compute_fingerprint(new)) if is_as_deployed else new
-
-
 def keep_chosen_size(wanted: ServiceSpec, current: ServiceSpec, *, is_generated: bool) -> ServiceSpec:
     """Return a process's spec with the size that a user chose, unless the size in its stack file was edited since.
 

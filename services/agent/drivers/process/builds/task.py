@@ -98,9 +98,6 @@ class BuildController(ProxiedController):
         await self._release_disk()
         await super().remove()
 
-    async def locate_own_files(self) -> None:
-        """Return nothing, because a build's files are never retained."""
-
     async def _release_disk(self) -> None:
         with suppress(api.TaskGone):
             await super().wait()
