@@ -286,7 +286,7 @@ def test_reserved_label_is_denied_on_every_object(label: str, user: User) -> Non
 
 
 def test_operator_cannot_set_or_remove_labels_that_leader_and_nodes_trust() -> None:
-    names = """alert background-copy build database.remote-backup env.admin env.unchanged git-follower
+    names = """alert background-copy build database.remote-backup git-follower
         guest.places network.id network.name node.id registry registry.stack restore-applied restore-test.original
         system-task""".split()  # noqa: SIM905 - a list would need a line for each
     rules = reserved_labels.list_reserved_labels()
@@ -339,6 +339,7 @@ def test_every_reserved_label_in_source_code_has_permission_rule() -> None:
         "swarmbus.migration",  # a label of services in Docker Swarm
         "swarmbus.loopback-ports",  # a label that the Docker driver gives its containers
         "swarmbus.former_generation", "swarmbus.caller_schemas",  # settings of PostgreSQL
+        "swarmbus.env.admin", "swarmbus.env.unchanged",  # labels of the configs of 0.5.0, which no user can write
         "swarmbus.migrated.",  # a label of nodes, which only admins can change
     }  # fmt: skip  # several items per line
     found = {

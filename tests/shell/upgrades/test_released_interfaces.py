@@ -61,6 +61,11 @@ ANNOUNCED = {
         )
     ),
     "TaskStatus.waiting: removed",
+    *(
+        each.format(name)
+        for name in ("variables", "previous_variables")
+        for each in ("ReleasePlan.{}: removed", "ReleasePlan: no JSON key {}", "ReleasePlan: no wire field {}")
+    ),
 }
 """The deliberate breaks, each of which has an upgrade step in the changelog."""
 UNUSED = {

@@ -11,6 +11,7 @@ from swarmbus.features.applications.cluster_builds.dockerfile.client import crea
 from swarmbus.features.applications.cluster_builds.dockerfile.context_files import scan_context
 from swarmbus.features.applications.workflows.source import app_stack_file
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.apps.app import App
 from swarmbus.spec.stack.build import DockerfileOptions
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES
@@ -46,6 +47,7 @@ def test_dockerfile_is_detected_without_local_docker_unless_native_default_works
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], build: str, uses_dockerfile: bool
 ) -> None:
     monkeypatch.setattr(app_stack_file, "which", lambda _: None)
+    monkeypatch.setattr(app_stack_file, "fetch_app", AsyncMock(return_value=App()))
     context = Mock(client=AsyncMock())
     context.client.nodes.list.return_value = [Mock(description=Mock(drivers=("docker",)))]
     for each in (context.client.services, context.client.configs, context.client.secrets, context.client.releases):
