@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.kit.model.workloads.store_addresses import locate_image, map_store_addresses
 from tests.support.hosts.ports import free_port
 from tests.support.nodes.swarm import Swarm, SwarmNode, clean_environment
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
@@ -123,7 +124,7 @@ def test_local_image_runs_on_other_node_without_registry(
         near.derive_image(other, "CMD sleep 1000000", "LABEL version=zero")
     first = with_docker(manager, near, "-s", manager.control_socket, "image", "push", "shop")
     manager.swarmctl("service", "create", "--name", "shop", *GLOBAL_SERVICE_FLAGS, first)
-    assert running(near) == running(far) == [f"{first} one"]
+    assert running(near) == running(far) == [f"{locate_image(first, map_store_addresses(()))} one"]
 
     # From a host that isn't a node, the upload goes through the cluster's API, as it does with a context.
     elsewhere = tmp_path / "control.sock"
@@ -133,7 +134,7 @@ def test_local_image_runs_on_other_node_without_registry(
     assert second != first
     assert second == with_docker(manager, far, "-s", str(elsewhere), "image", "push", "shop")
     manager.swarmctl("service", "update", "--image", second, "shop")
-    assert running(near) == running(far) == [f"{second} two"]
+    assert running(near) == running(far) == [f"{locate_image(second, map_store_addresses(()))} two"]
 
 
 def test_image_built_by_stack_file_runs_on_every_node(
@@ -163,12 +164,14 @@ def test_redeploy_runs_same_image_on_all_nodes_after_tag_is_pushed_again(
         image = f"{address}/shop:1"
         first = push(near, image, "one")
         manager.swarmctl("service", "create", "--name", "shop", *GLOBAL_SERVICE_FLAGS, image)
-        assert running(near) == running(far) == [f"{first} one"]
+        assert running(near) == running(far) == [f"{locate_image(first, map_store_addresses(()))} one"]
 
         second = push(near, image, "two")
-        assert running(near) == running(far) == [f"{first} one"], "a service that isn't redeployed must keep its image"
+        assert running(near) == running(far) == [f"{locate_image(first, map_store_addresses(()))} one"], (
+            "a service that isn't redeployed must keep its image"
+        )
         manager.swarmctl("service", "update", "--image", image, "shop")
-        assert running(near) == running(far) == [f"{second} two"]
+        assert running(near) == running(far) == [f"{locate_image(second, map_store_addresses(()))} two"]
 
         server.kill()
         server.wait()
@@ -178,7 +181,9 @@ def test_redeploy_runs_same_image_on_all_nodes_after_tag_is_pushed_again(
         )
         wait_until(lambda: len(running(near)) == 2, "the node with a cached image runs the unresolvable tag")
         assert sorted(running(near)) == sorted([f"{second} two", f"{image} two"])
-        assert running(far) == [f"{second} two"], "an unreachable registry must not cause task replacement"
+        assert running(far) == [f"{locate_image(second, map_store_addresses(()))} two"], (
+            "an unreachable registry must not cause task replacement"
+        )
 
         near.cli("rmi", "--force", image)
         assert "would keep running its old" in manager.swarmctl("service", "update", "--image", image, "shop", code=1)
