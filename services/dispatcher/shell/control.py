@@ -124,7 +124,7 @@ class ControlApi:
         return list_apps(self._state, request.name, find_user(self._state, context.caller.addr))
 
     async def _update_app(self, context: Context, request: UpdateAppRequest) -> Empty:
-        await prepare_app_change(self._requests, context, request.stack)
+        await prepare_app_change(self._requests, context, request)
         fresh_id = self._requests.runtime.ids.new("app")
 
         def evaluate() -> RequestResult:

@@ -18,11 +18,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
-from swarmbus.dispatcher.core.control.apps import plan_imports
+from swarmbus.dispatcher.core.control.apps import plan_imports, update_app
+from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.shell.controller_part import Controller
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import SwarmError
+from swarmbus.kit.messages.apps import UpdateAppRequest
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.objects import SpecVersion
 from swarmbus.kit.model.previous_release.nodes import build_outdated_manager_error
@@ -56,7 +58,7 @@ class StoreMigration(Controller):
 
     async def run_as_leader(self) -> None:
         state, checks = self._requests.state, 0
-        while find_cluster(state, "").migrated < len(steps.STEPS):
+        while _is_pending(state):
             await asyncio.sleep(CHECK_S)
             checks = 0 if self._requests.leader.raft is None or self._requests.has_outdated_manager else checks + 1
             if checks >= CHECKS_BEFORE_RECORD:
@@ -66,11 +68,10 @@ class StoreMigration(Controller):
 
     async def finish(self) -> None:
         """Convert the store for the last time, and record that, after which no manager can return to 0.5.0."""
-        state = self._requests.state
-        if find_cluster(state, "").migrated < len(steps.STEPS):
-            await self.convert(is_final=True)
-            if self._is_converted:
-                await self._write([[build_update_op(replace(find_cluster(state, ""), migrated=len(steps.STEPS)))]])
+        await self.convert(is_final=True)
+        if self._is_converted:
+            cluster = find_cluster(self._requests.state, "")
+            await self._write([[build_update_op(replace(cluster, migrated=len(steps.STEPS)))]])
 
     async def _write(self, transactions: list[list[Op]]) -> bool:
         """Return whether all transactions were stored. A rejected write holds back no other."""
@@ -93,12 +94,18 @@ class StoreMigration(Controller):
         return False
 
 
-async def prepare_app_change(requests: RequestProcessor, context: Context, app: str) -> None:
+async def prepare_app_change(requests: RequestProcessor, context: Context, request: UpdateAppRequest) -> None:
     """Make sure that no manager of 0.5.0, which would deploy an application without its record, can lead again."""
     await requests.leader.ensure_leader(context.remaining_s)
     if requests.has_outdated_manager:
-        raise build_outdated_manager_error(app)
-    await StoreMigration(requests).finish()
+        raise build_outdated_manager_error(request.stack)
+    state = requests.state
+    if _is_pending(state) and update_app(state, request, find_user(state, context.caller.addr), "unused").ops:
+        await StoreMigration(requests).finish()
+
+
+def _is_pending(state: StoreState) -> bool:
+    return find_cluster(state, "").migrated < len(steps.STEPS)
 
 
 def plan_migration(state: StoreState) -> list[list[Op]]:

@@ -29,6 +29,7 @@ from swarmbus.dispatcher.shell.stored_work import (
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.errors import UNKNOWN_FIELD, InvalidArgument, PermissionDenied, SwarmError
 from swarmbus.kit.messages import releases as messages
+from swarmbus.kit.messages.apps import UpdateAppRequest
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.releases import ReleaseEvent
 from swarmbus.kit.messages.runner import JobRequest
@@ -116,7 +117,9 @@ class ReleaseController(StoredWorkController[ReleaseEvent]):
         await requests.readable(stale=False, remaining_s=context.remaining_s)
         self._check_can_run()
         if request.plan.change:
-            await prepare_app_change(requests, context, request.plan.stack)
+            await prepare_app_change(
+                requests, context, UpdateAppRequest(stack=request.plan.stack, change=request.plan.change)
+            )
         if request.plan.rotations and requests.has_outdated_manager:
             raise InvalidArgument.at(messages.ROTATIONS_FIELD, UNKNOWN_FIELD)  # As the next leader, it would skip them.
         start = partial(rules.start_release, state, request, requests.runtime.ids.new("release"))

@@ -29,6 +29,7 @@ services:
     x-driver: process
     build: {context: app, x-include: [dist]}
     command: ./serve one
+    environment: {DISPOSABLE_PATHS: "*"}
     deploy: {mode: global, update_config: {parallelism: 0, monitor: 1s, failure_action: rollback}}
 """
 SERVE = """#!/bin/sh

@@ -23,7 +23,7 @@ from swarmbus.features.applications.core.follow_messages import RETRY_BRANCH
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import control, sign_ins
-from swarmbus.kit.messages.exec import OPEN, ReadFiles, RunCommand
+from swarmbus.kit.messages.exec import OPEN, OpenExec, ReadFiles, RunCommand
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.messages.releases import REPORT_REJECTION, SAVE_BUILD, START_RELEASE
 from swarmbus.kit.messages.stored_operations import CANCEL_OPERATION, START_OPERATION
@@ -31,6 +31,7 @@ from swarmbus.kit.model.apps.app import AppChange
 from swarmbus.kit.model.apps.stored import decode_app, get_app_name
 from swarmbus.kit.model.extensions import APPS_KIND
 from swarmbus.kit.model.objects import (
+    Cluster,
     Config,
     Extension,
     LocalVolume,
@@ -173,6 +174,10 @@ def generate_requests(method: Any, name: str, objects: Sequence[Object]) -> Iter
         "spec": specs.get(noun, []),
         "change": [AppChange.of_variables({"A": "1"})],
         "revision": [None],
+        "source": [
+            None,
+            *(OpenExec(task_id=other, act=RunCommand(argv=("sh",))) for other in ("shop_web", "site_sso")),
+        ],
         "data": [PASSWORDS + b"\n"],
         "act": [RunCommand(argv=("sh",)), ReadFiles(path="/")],
     }
@@ -209,6 +214,9 @@ def assert_only_permitted_changes(user: User, before: Sequence[Object], after: S
         if isinstance(obj, Secret) and (scope := get_login_scope(obj)):
             assert scope[1] == "site" or (scope[1] and not user.stacks), key
             assert scope != ("docker.io", "site"), "a protected service pulls with this login"
+            continue
+        if isinstance(obj, Cluster):  # The first change to an application finishes the store's migration.
+            assert replace(obj, meta=old[key].meta, migrated=0) == old[key]
             continue
         if app := get_app_name(obj):
             assert app == "site" or not user.stacks, key
@@ -258,8 +266,9 @@ async def check_invariants(method: Any, request: Any, objects: Sequence[Object])
             manager = None
         if is_accepted and method is OPEN:
             assert user is not VIEWER, request
-            assert not is_protected(Service, request.task_id), request
-            assert not user.stacks or request.task_id.startswith("site_"), request
+            for command in filter(None, (request, request.source)):
+                assert not is_protected(Service, command.task_id), request
+                assert not user.stacks or command.task_id.startswith("site_"), request
     assert results[0] is None or results[1] is not None, f"only the stack's operator may send {request}"
     return results[0]
 

@@ -58,6 +58,7 @@ from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
 from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_LABEL
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
 from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
+from swarmbus.kit.model.workloads.store_addresses import FORMER_PORTS
 from swarmbus.kit.model.workloads.system_tasks import RESTORE_APPLIED_LABEL
 from swarmbus.kit.model.workloads.task_reports import STATUS_COMMAND_LABEL
 
@@ -128,6 +129,7 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
         removable=True,
     ),
     SITE_LABEL: ADMINS_ONLY,
+    FORMER_PORTS.label: ADMINS_ONLY,
     RELAY_LABEL: ADMINS_ONLY,
     # A task can already read the secrets that its variables use.
     SECRET_VARIABLES_LABEL: LabelPermissions(set_on=(LabeledObjectType.CONTAINER,), removable=True),
