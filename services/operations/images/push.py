@@ -49,7 +49,6 @@ from swarmbus.kit.messages.images import RegistryImage, StoreTask
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.previous_release.nodes import can_lead_with_previous_release
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Platform, PortConfig, ServiceSpec
 from swarmbus.kit.model.states import LogStream
@@ -232,7 +231,7 @@ async def name_stored_image(context: Context, located: str) -> str:
         is_same_store = image_names.parse_registry_host(locate_image(image, addresses)) == address
         if is_same_store and image_names.get_store_key(image) == image_names.get_store_key(located):
             return f"{image_names.parse_registry_host(image)}/{path}"
-    if any(map(can_lead_with_previous_release, await context.list_nodes())):
+    if not (await context.client.clusters.get()).migrated:  # A manager can return to 0.5.0, which needs the port.
         return located
     return image_names.without_store_port(located)
 

@@ -9,13 +9,11 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.sessions.assignments import AssignmentsBuilder
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
-from swarmbus.kit.model.objects import Node, NodeDescription, Service
+from swarmbus.kit.model.objects import Cluster, Service
 from swarmbus.kit.model.specs import EndpointSpec, ServiceSpec
-from swarmbus.kit.model.states import Role
-from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
-from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.stack_image_store import build_store_ports
 from swarmbus.operations.images.push import build_image_store_spec, name_stored_image
+from swarmbus.releases.workflows.planning.plan import plan_services
 from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.unit.recovery.test_recovery_plan import Recovered, a_cluster, save
@@ -57,17 +55,23 @@ def test_image_name_survives_recoveries_onto_other_ports(host: str, before: str,
 
 
 @pytest.mark.parametrize(
-    ("running", "capability", "expected"),
+    ("running", "migrated", "expected"),
     [
-        (f"127.0.0.1:4250/{PATH[:-1]}1", NodeCapability.LOOPBACK_PORTS, "images.swarmbus.internal"),
-        (f"127.0.0.1:5000/{PATH}", NodeCapability.LOOPBACK_PORTS, "images.swarmbus.internal"),
-        (f"127.0.0.1:4250/{PATH}", NodeCapability.LOOPBACK_PORTS, "127.0.0.1:4250"),
-        ("", NodeCapability.OVERLAY, "127.0.0.1:4250"),
+        (f"127.0.0.1:4250/{PATH[:-1]}1", 1, "images.swarmbus.internal"),
+        (f"127.0.0.1:5000/{PATH}", 1, "images.swarmbus.internal"),
+        (f"127.0.0.1:4250/{PATH}", 1, "127.0.0.1:4250"),
+        ("", 0, "127.0.0.1:4250"),
     ],
-    ids=["other version", "other registry", "unchanged image", "manager with 0.5.0"],
+    ids=["other version", "other registry", "unchanged image", "a manager can return to 0.5.0"],
 )
-def test_upload_gets_name_with_port_only_if_needed(running: str, capability: NodeCapability, expected: str) -> None:
-    manager = Node(id="n1", role=Role.MANAGER, description=CAPABILITIES.add(NodeDescription(), frozenset({capability})))
-    context = AsyncMock(list_nodes=AsyncMock(return_value=[manager]))
+def test_upload_gets_name_with_port_only_if_needed(running: str, migrated: int, expected: str) -> None:
+    context = AsyncMock()
+    context.client.clusters.get.return_value = Cluster(id="c", migrated=migrated)
     context.client.services.list.return_value = [Service(id="web", spec=a_service_spec(image=running))]
     assert run_async(name_stored_image(context, f"127.0.0.1:4250/{PATH}")) == f"{expected}/{PATH}"
+
+
+def test_deployment_of_same_upload_under_other_name_changes_nothing() -> None:
+    running = Service(id="web", spec=a_service_spec(image=f"images.swarmbus.internal/{PATH}"))
+    (step,) = plan_services([a_service_spec(image=f"127.0.0.1:4250/{PATH}")], [running], prune=False)
+    assert step.spec.task.container.image == running.spec.task.container.image

@@ -261,5 +261,9 @@ def _strip_cluster_settings(cluster: Cluster) -> Cluster:
     """Reduce a cluster to its identity, without any settings."""
     root = RootCa(ca_cert=cluster.root_ca.ca_cert, digest=cluster.root_ca.digest)
     return Cluster(
-        id=cluster.id, meta=cluster.meta, spec=ClusterSpec(annotations=cluster.spec.annotations), root_ca=root
+        id=cluster.id,
+        meta=cluster.meta,
+        spec=ClusterSpec(annotations=cluster.spec.annotations),
+        root_ca=root,
+        migrated=cluster.migrated,
     )

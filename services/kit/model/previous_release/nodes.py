@@ -5,24 +5,14 @@ from __future__ import annotations
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import Node
-from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 
 
 def is_outdated(node: Node) -> bool:
     """Return whether a node is up and runs 0.5.0."""
-    return is_node_up(node) and _has_previous_release(node)
-
-
-def can_lead_with_previous_release(node: Node) -> bool:
-    """Return whether a node is a manager with 0.5.0, even if it is down. That version needs a port in an image's name."""
-    return node.role is Role.MANAGER and node.backed_up_at is None and _has_previous_release(node)
-
-
-def _has_previous_release(node: Node) -> bool:
     capabilities = CAPABILITIES.read(node)
-    return bool(capabilities) and NodeCapability.LOOPBACK_PORTS not in capabilities
+    return is_node_up(node) and bool(capabilities) and NodeCapability.LOOPBACK_PORTS not in capabilities
 
 
 def build_outdated_manager_error(app: str) -> FailedPrecondition:

@@ -36,7 +36,7 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL, STACK_LABEL
 from swarmbus.kit.model.states import UpdateOrder
 from swarmbus.kit.model.syntax.flatten import flatten_json
-from swarmbus.kit.model.syntax.image_names import format_image
+from swarmbus.kit.model.syntax.image_names import format_image, without_store_port
 from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format_replica_range, format_target
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.text import format_count
@@ -288,6 +288,8 @@ def _merge_with_current(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
     These values are the forced update counter, the registry credentials, and the labels set by Docker.
     """
     before, container = old.task.container, wanted.task.container
+    if without_store_port(container.image) == without_store_port(before.image):
+        container = replace(container, image=before.image)  # Another name of the same upload would replace the tasks.
     merged = replace(
         container,
         registry_auth=container.registry_auth or (before.registry_auth if is_same_registry(old, wanted) else ""),
