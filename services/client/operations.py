@@ -19,10 +19,10 @@ class Operations:
         request = messages.ListOperationsRequest(stale=stale)
         return (await self._connection.call(messages.LIST_OPERATIONS, request)).operations
 
-    async def start(self, kind: str, arguments: bytes) -> StoredOperation:
+    async def start(self, kind: str, arguments: bytes, request_id: str = "") -> StoredOperation:
         """Start an operation on the leader. Workflows encode the arguments and call this."""
         request = messages.StartOperationRequest(kind=kind, arguments=arguments)
-        return (await self._connection.create(messages.START_OPERATION, request)).operation
+        return (await self._connection.create(messages.START_OPERATION, request, request_id)).operation
 
     async def follow(self, ref: str, cursor: str = "") -> OperationProgress:
         """Wait up to two seconds for an operation's next output, and return it with the outcome so far."""

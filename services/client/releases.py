@@ -33,18 +33,18 @@ class Releases:
         """Return a release with its stack file, specs, and errors. Viewers can't call this. Raises NotFound."""
         return await self._connection.call(releases.GET_RELEASE, releases.ReleaseRequest(stack=stack, number=number))
 
-    async def start(self, plan: ReleasePlan) -> Release:
+    async def start(self, plan: ReleasePlan, *, request_id: str = "") -> Release:
         """Start a release on the leader. ``deploy_stack`` builds the plan and calls this."""
         request = releases.StartReleaseRequest(plan=plan, reads_apps=True)
         try:
-            return (await self._connection.create(releases.START_RELEASE, request)).release
+            return (await self._connection.create(releases.START_RELEASE, request, request_id)).release
         except InvalidArgument as error:
             if not error.has_unknown_field("StartReleaseRequest.reads_apps", *_NEWER_PLAN_FIELDS):
                 raise
         if plan.is_partial or plan.change:
             raise build_outdated_manager_error(plan.stack)
         request = releases.StartReleaseRequest(plan=replace(plan, drops_protections=False))
-        return (await self._connection.create(releases.START_RELEASE, request)).release
+        return (await self._connection.create(releases.START_RELEASE, request, request_id)).release
 
     async def report_rejection(self, stack: str, *, is_handled: bool = False) -> None:
         """Record that a deployment was rejected or superseded, so that the next rollback changes nothing.

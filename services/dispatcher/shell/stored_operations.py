@@ -122,13 +122,13 @@ class OperationController(StoredWorkController[str]):
 
     async def _start(self, context: Context, request: messages.StartOperationRequest) -> messages.OperationReply:
         await self._requests.readable(stale=False, remaining_s=context.remaining_s)
-        admit = await self._prepare(request, split_actor(describe_caller(context.caller))[0])
+        admit = await self._prepare(request, describe_caller(context.caller))
         stored = await self._requests.change(context, lambda: admit(find_named_user(self._state, context.caller.addr)))
         assert isinstance(stored, Resource), "an operation is stored as a resource"
         return messages.OperationReply(operation=decode_operations((stored,))[0].operation)
 
     async def _prepare(
-        self, request: messages.StartOperationRequest, by: str
+        self, request: messages.StartOperationRequest, actor: str
     ) -> Callable[[User | None], RequestResult]:
         """Validate a request, and return a function that admits it for a user."""
         if len(request.arguments) > VALUE_BYTES_MAX:
@@ -143,12 +143,16 @@ class OperationController(StoredWorkController[str]):
         )
 
         def admit(user: User | None) -> RequestResult:
+            by = split_actor(actor)[0]
             operation = StoredOperation(id=new_id, kind=kind.name, scope=scope, by=by, started_at=self._requests.now())
             user = user and replace(user, token_digest=b"")
-            record = OperationRecord(operation=operation, user=user, arguments=request.arguments)
+            record = OperationRecord(operation=operation, user=user, actor=actor, arguments=request.arguments)
             result = rules.start_operation(self._state, record, kind.role)
             if result.ops:  # This check comes last, so that a command never runs work on a locked subject itself.
                 self._check_can_run()
+                raft = self._requests.leader.raft
+                if scope.is_deployment and raft is not None and any(member.is_outdated for member in raft.members):
+                    raise errors.Unimplemented("a manager has a version that can't prepare a release")
             return result
 
         return admit
@@ -164,7 +168,7 @@ class OperationController(StoredWorkController[str]):
     async def _list(self, context: Context, request: messages.ListOperationsRequest) -> messages.OperationList:
         await self._requests.readable(stale=request.stale, remaining_s=context.remaining_s)
         records = rules.list_records(self._state, find_user(self._state, context.caller.addr))
-        return messages.OperationList(operations=tuple(each.operation for each in records))
+        return messages.OperationList(operations=tuple(each.operation for each in records if rules.is_listed(each)))
 
     async def _follow(self, context: Context, request: messages.FollowOperationRequest) -> messages.OperationProgress:
         await self._requests.readable(stale=False, remaining_s=context.remaining_s)

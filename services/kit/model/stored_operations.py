@@ -60,6 +60,10 @@ class OperationScope(Value, frozen=True, kw_only=True):
     """Advice after a failure, such as "run" and the command that starts the operation again."""
     request_key: str = ""
     """Identifies a repeated request, if its arguments can differ, as with a random name or a resolved time."""
+    is_deployment: bool = False
+    """Whether the operation prepares a release of ``stack``. Such operations are frequent, so they have their own
+    limits, and are listed only until they need no more attention.
+    """
 
     def overlaps(self, other: OperationScope) -> bool:
         return not {each.lower() for each in self.subjects}.isdisjoint(map(str.lower, other.subjects))
@@ -147,6 +151,8 @@ class OperationRecord(Value, frozen=True, kw_only=True):
     outcome: OperationOutcome = OperationOutcome()
     user: User | None = None
     """The user whose permissions apply. None for the control socket, and for the cluster itself."""
+    actor: str = ""
+    """The user, as the event log names them. The release that a deployment starts gets this author."""
     arguments: bytes = b""
     checkpoint: bytes = b""
     is_acknowledged: bool = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from swarmbus.client.api_part import import_attribute
 from swarmbus.kit.features import FeaturePart, load_parts
@@ -65,7 +65,9 @@ def report_warning(context: Context, text: str) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class OperationKind[ArgumentsT: Value, CheckpointT, ResultT]:
-    """A kind of stored operation. Its three types are stored, so they hold no secrets, and new fields need defaults.
+    """A kind of stored operation. Its three types are stored, so new fields need defaults.
+
+    Only the arguments may have secrets. No method returns them, and they are erased when the operation finishes.
 
     ``run`` and ``undo`` execute in the leader's runner process, as a client with the user's permissions:
 
@@ -90,6 +92,7 @@ class OperationKind[ArgumentsT: Value, CheckpointT, ResultT]:
 
 
 AnyOperationKind = OperationKind[Any, Any, Any]
+_CORE_KINDS: Final = {"stack.deploy": "swarmbus.releases.workflows.deploying.operation:DEPLOYMENT"}
 
 
 class OperationsPart(FeaturePart, frozen=True, kw_only=True):
@@ -100,4 +103,5 @@ class OperationsPart(FeaturePart, frozen=True, kw_only=True):
 
 
 def load_operation_kind(name: str) -> AnyOperationKind | None:
-    return next((import_attribute(part.kinds[name]) for part in load_parts(OperationsPart) if name in part.kinds), None)
+    kinds = {**part.kinds for part in load_parts(OperationsPart)} | _CORE_KINDS
+    return import_attribute(kinds[name]) if name in kinds else None

@@ -19,6 +19,8 @@ from swarmbus.operations.stored.kinds import HELD_SUBJECTS, ArgumentsT, Checkpoi
 RETRY_S: Final = 1.0
 ATTEMPTS_MAX: Final = 6
 """How often a command tries to reach the cluster. Each attempt lasts as long as the client's timeout."""
+RECONNECT_S: Final = 60.0
+"""The least time for which a command that follows stored work waits for a restarting manager."""
 
 
 async def run_operation(
@@ -40,22 +42,22 @@ async def run_operation(
 
 
 async def submit_operation(
-    context: Context, kind: OperationKind[ArgumentsT, CheckpointT, ResultT], arguments: ArgumentsT
+    context: Context, kind: OperationKind[ArgumentsT, CheckpointT, ResultT], arguments: ArgumentsT, request_id: str = ""
 ) -> StoredOperation:
     """Start an operation without waiting for it. Raises Unimplemented if the leader can't run it."""
-    return await context.client.operations.start(kind.name, encode_value(arguments, "arguments"))
+    return await context.client.operations.start(kind.name, encode_value(arguments, "arguments"), request_id)
 
 
-async def follow_operation(context: Context, operation: StoredOperation) -> bytes:
+async def follow_operation(context: Context, operation: StoredOperation, on_interrupt: str = "") -> bytes:
     """Print an operation's output until it finishes or is blocked. Return its encoded result, or raise its error."""
     output, cursor, earlier = context.output, "", context.output.on_interrupt
     while True:
-        output.on_interrupt = (
+        hint = (
             f"the {operation.scope.title} continues in the cluster: follow it with {operation.format_command('wait')}"
         )
-        if operation.can_be_undone:
-            output.on_interrupt += f", or undo it with {operation.format_command('cancel')}"
-        reply = await _retry(partial(context.client.operations.follow, operation.id, cursor))
+        undo = f", or undo it with {operation.format_command('cancel')}" if operation.can_be_undone else ""
+        output.on_interrupt = on_interrupt or hint + undo
+        reply = await retry_while_following(partial(context.client.operations.follow, operation.id, cursor), hint)
         cursor, operation, outcome = reply.cursor, reply.operation, reply.outcome
         for line in reply.lines:
             output.print_to_stderr(line)
@@ -120,12 +122,23 @@ async def run_locally(
             context.output.print_to_stderr(f"warning: {warning}")
 
 
-async def _retry(attempt: Callable[[], Awaitable[ResultT]]) -> ResultT:
-    for _ in range(ATTEMPTS_MAX - 1):
+async def retry_while_following(fetch: Callable[[], Awaitable[ResultT]], hint: str) -> ResultT:
+    """Read the progress of work that continues without this client. ``hint`` is added to an error."""
+    try:
+        return await _retry(fetch, RECONNECT_S)
+    except SwarmError as error:
+        error.add_note(hint)
+        raise
+
+
+async def _retry(attempt: Callable[[], Awaitable[ResultT]], at_least_s: float = 0.0) -> ResultT:
+    now = asyncio.get_running_loop().time
+    deadline, failures = now() + at_least_s, 0
+    while True:
         try:
             return await attempt()
         except SwarmError as error:
-            if not is_transient(error):
+            failures += 1
+            if not is_transient(error) or (failures >= ATTEMPTS_MAX and now() >= deadline):
                 raise
         await asyncio.sleep(RETRY_S)
-    return await attempt()

@@ -47,7 +47,7 @@ def mount(app: str, *paths: str) -> list[dict[str, str]]:
 
 
 def test_deployment_that_was_not_recorded_is_undone_for_each_service(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarmbus.releases.workflows.deploying.deployment.PACKED_PLAN_BYTES_MAX", 0)
+    monkeypatch.setattr("swarmbus.releases.workflows.deploying.preparation.PACKED_PLAN_BYTES_MAX", 0)
     first, second = (f"127.0.0.1:4250/blog:v{number}@sha256:{number:064}" for number in (1, 2))
 
     async def test(blog: Blog) -> None:

@@ -186,7 +186,7 @@ def test_container_runs_release_command_of_manifest_or_variable(
 
 def test_build_ignores_variable_that_plan_does_not_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file, _ = load(tmp_path, {"Procfile": "web: serve"})
-    prepare = planner.prepare_deployment
+    prepare = planner.create_planner
 
     async def prepare_and_set(context: Context, *arguments: Any) -> Any:
         prepared = await prepare(context, *arguments)
@@ -196,7 +196,7 @@ def test_build_ignores_variable_that_plan_does_not_check(tmp_path: Path, monkeyp
     def report_variables(_: object, variables: dict[str, str], *__: object) -> None:
         raise Conflict(f"built with {sorted(variables)}")
 
-    monkeypatch.setattr(planner, "prepare_deployment", prepare_and_set)
+    monkeypatch.setattr(planner, "create_planner", prepare_and_set)
     monkeypatch.setattr(source_jobs, "create_build_request", report_variables)
     with pytest.raises(Conflict, match=r"built with \['FORWARDED_ALLOW_IPS'\]"):
         with_client(lambda client: plan_stack(Context(client, Output()), file, DeployOptions()))

@@ -55,13 +55,13 @@ def changes(result: DeployResult) -> set[str]:
 
 
 @pytest.mark.parametrize("ttl_s", [None, 3600])
-def test_deploy_computes_one_plan_and_services_reference_newly_created_objects(
+def test_deploy_limits_its_plans_and_services_reference_newly_created_objects(
     server: ControlServer, ttl_s: float | None
 ) -> None:
     for environment in {}, {"PASSWORD": "two", "SETTINGS": "two"}, {"PASSWORD": "three", "TAG": "2"}:
         with recorded_plans() as plans:
             (web,) = deploy(environment=environment, ttl_s=ttl_s).services
-        assert plans == ["shop"]
+        assert plans == ["shop"] * (2 if ttl_s is None else 3)  # The check, the plan, and one after a new expiry.
         task, state = web.spec.task, server.state
         assert state.secrets[task.container.secrets[0].secret_id].spec.data.decode() == environment.get(
             "PASSWORD", "one"

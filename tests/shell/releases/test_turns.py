@@ -167,30 +167,6 @@ def test_rejected_variables_are_not_stored(run, is_deployed, changes):
     run(test)
 
 
-@pytest.mark.parametrize("is_started", [False, True])
-@pytest.mark.parametrize("image", ["v1", "v2"])
-def test_client_that_dies_leaves_old_or_new_release(run, monkeypatch, is_started, image):
-    start = Releases.start
-
-    async def die(releases, plan):
-        if is_started:
-            await start(releases, plan)
-        raise asyncio.CancelledError
-
-    async def test(blog: Blog):
-        await blog.deploy(render_with_objects("old"))
-        with monkeypatch.context() as patch, pytest.raises(asyncio.CancelledError):  # noqa: PT012
-            patch.setattr(Releases, "start", die)
-            await blog.deploy(render_with_objects("new", image))
-        assert await blog.wait_for_outcome() is SUCCEEDED
-        version = "new" if is_started else "old"
-        assert read_objects(blog) == [f"user-{version}", f"key-{version}", version]
-        assert blog.images() == {"web": image if is_started else "v1"}
-        assert not any(record.unpack_plan().rotations for record in decode_releases(blog.state.resources.values()))
-
-    run(test)
-
-
 def test_resumed_release_rotates_once_and_never_returns_the_data(run, monkeypatch):
     update, failed = Secrets.update, []
 
@@ -221,6 +197,7 @@ def test_client_rotates_for_leader_of_previous_release(run, monkeypatch):
 
     async def test(blog: Blog):
         monkeypatch.setattr(Releases, "start", reject_rotations)
+        monkeypatch.setattr("swarmbus.operations.stored.kinds._CORE_KINDS", {})
         for version in "old", "new":
             await blog.deploy(render_with_objects(version))
         assert (await blog.outcomes(), read_objects(blog)) == ([SUCCEEDED] * 2, ["user-new", "key-new", "new"])

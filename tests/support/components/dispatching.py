@@ -109,6 +109,7 @@ class Agent:
         description = NodeDescription(
             hostname=self.name, drivers=self.drivers, resources=Resources(nano_cpus=8 * 10**9, memory_bytes=8 << 30)
         )
+        description = _replace(description, **self.house.description)
         request = session.SessionRequest(
             description=description, session_id=self.session, run=self.run_id, measures_storage=True
         )
@@ -211,6 +212,8 @@ class DispatcherHarness:
         self.connection = connection
         self.tasks = tasks
         self.agents: dict[str, Agent] = {}
+        self.description: dict[str, object] = {}
+        """Further fields of the description that agents report when they start."""
         self._client = f"test from {store.state.version}"
         self._writes = 0
 

@@ -66,6 +66,17 @@ def _is_own(record: OperationRecord, user: User | None) -> bool:
     return user.name == record.user.name and user.has_permissions_of(record.user)
 
 
+def _shares_limit(record: OperationRecord, new: OperationRecord) -> bool:
+    return _is_own(record, new.user) and record.operation.scope.is_deployment == new.operation.scope.is_deployment
+
+
+def is_listed(record: OperationRecord) -> bool:
+    """Return whether ``operation ls`` shows a record. The history of a stack shows its finished deployments."""
+    operation = record.operation
+    is_open = operation.state.is_active or (operation.state is OperationState.FAILED and not record.is_acknowledged)
+    return is_open or not operation.scope.is_deployment
+
+
 def find_own_record(state: StoreState, ref: str, operator: User | None) -> OperationRecord:
     """Return the operation with an ID or ID prefix, which the caller must have started unless they are an admin."""
     matches = decode_operations(each for each in state.resources.values() if ref and each.id.startswith(ref))
@@ -108,7 +119,7 @@ def start_operation(state: StoreState, new: OperationRecord, role: UserRole) -> 
         if _is_repeated(other, new):
             return RequestResult(obj=state.resources[other.operation.id])
         raise _build_busy_error(other, scope, user)
-    if sum(_is_own(each, user) for each in active) >= ACTIVE_PER_USER_MAX:
+    if sum(_shares_limit(each, new) for each in active) >= ACTIVE_PER_USER_MAX:
         raise errors.ResourceExhausted(
             f"you already have {ACTIVE_PER_USER_MAX} active operations: wait for one to finish"
         )
@@ -125,6 +136,8 @@ def _admit_scope(state: StoreState, scope: OperationScope, user: User | None) ->
         raise errors.InvalidArgument.at("arguments", "must have a positive timeout")
     services = {name: state.find_service_by_name(name) for name in scope.subjects}
     if user is not None and user.role is not UserRole.ADMIN:
+        if scope.is_deployment and user.stacks and not matches_any_stack(scope.stack, user.stacks):
+            raise errors.PermissionDenied(f"you have access only to {', '.join(user.stacks)}, not to {scope.stack}")
         protection = Protection(state)
         ownership = StackOwnership(user, StackObjects(services=tuple(state.services.values())))
         for name, service in services.items():
@@ -135,7 +148,7 @@ def _admit_scope(state: StoreState, scope: OperationScope, user: User | None) ->
                 raise errors.PermissionDenied(f"{name} is not in {ownership.stacks_description}")
             if reason := "applies to the whole cluster" if ":" in name else protection.get_reason("service", name):
                 raise errors.PermissionDenied(f"only an admin can start the {scope.title}: {name} {reason}")
-    stacks = {get_stack_name(each) if each else scope.stack for each in services.values()}
+    stacks = {get_stack_name(each) if each else scope.stack for each in services.values()} or {scope.stack}
     return replace(scope, stack=stacks.pop() if len(stacks) == 1 else "", timeout_s=min(scope.timeout_s, RETAINED_S))
 
 
@@ -161,7 +174,7 @@ def _create_record(state: StoreState, new: OperationRecord, records: Sequence[Op
     """Store a record and remove expired ones. The limit is for each user, so no user can hide another's failure."""
     now, resource = new.operation.started_at, Resource(id=new.operation.id, spec=encode_operation(new))
     finished = [each for each in records if not each.operation.is_run_by_leader]
-    own = [each for each in finished if _is_own(each, new.user) and not each.operation.state.is_active]
+    own = [each for each in finished if _shares_limit(each, new) and not each.operation.state.is_active]
     own.sort(key=lambda each: (each.operation.is_incomplete and not each.is_acknowledged, each.operation.finished_at))
     old = [each for each in finished if now - (each.operation.finished_at or each.operation.deadline) > RETAINED_S]
     expired = {each.operation.id for each in (*own[: 1 - FINISHED_PER_USER_MAX], *old[:FINISHED_PER_USER_MAX])}
@@ -186,7 +199,8 @@ def _resolves(success: StoredOperation, other: StoredOperation) -> bool:
     if success.is_run_by_client:  # Such work can be repeated for only some of its subjects.
         has_failed = other.state is OperationState.FAILED or other.is_abandoned(success.finished_at)
         return has_failed and set(other.scope.subjects) <= set(success.scope.subjects)
-    return other.state is OperationState.FAILED and other.scope.overlaps(success.scope)
+    is_same_stack = success.scope.is_deployment and success.scope.stack == other.scope.stack
+    return other.state is OperationState.FAILED and (is_same_stack or other.scope.overlaps(success.scope))
 
 
 def _with_operation(record: OperationRecord, **changes: object) -> OperationRecord:
@@ -205,6 +219,22 @@ def save_step(
     if checkpoint != record.checkpoint:  # The operation has made progress.
         record = with_outcome(record, obstacle=None)
     return _with_operation(replace(record, checkpoint=checkpoint), step=limit_text(step))
+
+
+def finish_preparation(
+    state: StoreState, request_id: str, stack: str, user: User | None, now: float
+) -> tuple[str, tuple[Op, ...]]:
+    """If a deployment starts its release, return its author, and the write after which it can't be canceled."""
+    resource = state.resources.get(ResourceId(derive_object_id("operation", request_id, "")))
+    for record in decode_operations(() if resource is None else (resource,)):
+        scope, user_key = record.operation.scope, b"" if user is None else user.public_key
+        if not scope.is_deployment or scope.stack != stack or find_user_key(state, record, now) != user_key:
+            raise errors.InvalidArgument.at("request_id", "was already used")
+        if not record.operation.can_be_undone:
+            raise errors.FailedPrecondition(f"the {scope.title} has stopped")
+        started = save_step(record, "the release has started", record.checkpoint, now, forward_only=True)
+        return record.actor, update_record(state, started)
+    return "", ()
 
 
 def start_undoing(record: OperationRecord, error: errors.SwarmError, now: float) -> OperationRecord:

@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.base.release_status import TEXT_LENGTH_MAX, end_re
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.control.apps import read_app, update_app
+from swarmbus.dispatcher.core.control.stored_operations import finish_preparation
 from swarmbus.dispatcher.core.permissions.dropped_grants import list_unused_grants, revoke_stack_grants
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.dispatcher.core.releases import rollback_targets
@@ -149,7 +150,8 @@ def start_release(
         app_ops = update_app(
             state, UpdateAppRequest(stack=plan.stack, change=plan.change), operator, f"app-{release_id}"
         ).ops
-    (actor, account), number = split_actor(by), _get_next_number(earlier)
+    author, handover = finish_preparation(state, request.request_id, plan.stack, user, now)
+    (actor, account), number = split_actor(author or by), _get_next_number(earlier)
     release = Release(id=release_id, stack=plan.stack, number=number, by=actor, account=account, started_at=now)
     if earlier:  # Only a user's own new deployment gives that user's next rollback something to undo.
         last, own = earlier[-1].release, {} if plan.is_rollback else {"" if user is None else user.name: 0}
@@ -173,6 +175,7 @@ def start_release(
         expired += _select_over_share(state, operator, sum(map(_measure, created)))
     removed = {each.release.id: state.resources[each.release.id] for each in expired if each is not baseline}
     ops = [*map(create, resources), *map(build_remove_op, removed.values()), *(app_ops if plan.is_partial else ())]
+    ops += handover
     if operator is None and not plan.is_rollback and not plan.is_partial:
         ops += revoke_stack_grants(state, plan.stack)
     if state.find_id_by_name(Table.EXTENSION, RELEASE_KIND) is None:

@@ -40,13 +40,17 @@ class Change(operations.Prepared, frozen=True, kw_only=True):
 
 async def store_new_database(context: Context, database: Database) -> Database:
     """Create an empty database, and return its definition. ``finish_change`` is the next step."""
-    images = await operations.upload_server_image(context, database)
-    images |= await operations.upload_job_image(context, database)
+    images = await operations.upload_images(context, database)
     return await run_operation(context, CREATION, Creation(database=database, images=images))
 
 
 async def store_change(context: Context, change: Change) -> Database:
     """Change a database, and return its definition. ``finish_change`` is the next step."""
+    return await run_operation(context, CHANGE, await upload_change(context, change))
+
+
+async def upload_change(context: Context, change: Change) -> Change:
+    """Upload the runtimes that a change needs, and return it with their images."""
     database, images = change.database, Images()
     await operations.check_idle(context, database.name)
     server = await context.client.services.get(database.name)
@@ -58,7 +62,7 @@ async def store_change(context: Context, change: Change) -> Database:
         images |= await operations.upload_server_image(context, database)
     is_new_job = database.remote_backup != change.base.remote_backup
     images |= await operations.upload_job_image(context, database, is_required=is_new_job)
-    return await run_operation(context, CHANGE, replace(change, images=images))
+    return replace(change, images=images)
 
 
 async def _create(context: Context, creation: Creation, journal: Journal[None]) -> Database:

@@ -45,10 +45,11 @@ _MAY_DOWNLOAD: Final = ContextVar("may download packages", default=True)
 
 @contextmanager
 def reuse_images(images: Images, *, may_download: bool) -> Iterator[Images]:
-    """Make ``ensure_runtime_image`` return these images, and add the ones that it uploads.
+    """Make ``ensure_runtime_image`` return these images and those of an enclosing block, and add the ones that it uploads.
 
     A command passes its uploads to the leader this way, because the leader's release can have other locks.
     """
+    images.update((_KNOWN_IMAGES.get() or {}) | images)
     known, allowed = _KNOWN_IMAGES.set(images), _MAY_DOWNLOAD.set(may_download and _MAY_DOWNLOAD.get())
     try:
         yield images

@@ -10,7 +10,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -31,14 +31,16 @@ from swarmbus.features.databases.core.inheritance import inherit_settings
 from swarmbus.features.databases.core.placement import list_architectures
 from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine
 from swarmbus.features.databases.runtimes.catalog import StoredLocks
-from swarmbus.features.databases.workflows import lifecycle, management, remote_backup
+from swarmbus.features.databases.workflows import lifecycle, management, operations, remote_backup
 from swarmbus.features.databases.workflows.attachments import check_running, fetch_catalog, select_requests
-from swarmbus.features.databases.workflows.changes import Change, store_change, store_new_database
+from swarmbus.features.databases.workflows.changes import Change, store_change, store_new_database, upload_change
 from swarmbus.features.databases.workflows.runtimes import (
+    Images,
     fetch_stored_locks,
     find_update,
     get_lock,
     resolve_database_image,
+    reuse_images,
 )
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
 from swarmbus.kit.model.apps.app import AppChange, AttachmentRequest
@@ -55,6 +57,7 @@ from swarmbus.kit.model.storage.local_volumes import (
 )
 from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
+from swarmbus.kit.wire.codec import decode_strict, encode
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.apps import store_app_change
 from swarmbus.operations.context import Context
@@ -76,6 +79,10 @@ class _Step(NamedTuple):
     @property
     def is_write(self) -> bool:
         return self.old is None or bool(self.changes)
+
+    def build_change(self, old: Database) -> Change:
+        converts = self.converts == definitions.is_converting(self.new)
+        return Change(database=self.new, base=old, converts=converts, refreshes_runtime=self.refreshes_runtime)
 
     def describe(self) -> ObjectDeployStep:
         new = self.new
@@ -133,7 +140,10 @@ class _DeploymentPlanner:
         self._stack = stack
         self._services = {each.name: each for each in services}
         self._existing = {each.name: each for each in filter(None, map(definitions.read_database, services))}
-        self._entries: dict[str, DeclaredDatabase] = {x.name: x.settings for x in file.provided if x.noun == NOUN}
+        # The settings have lost their type if a command has sent them to the runner.
+        self._entries = {
+            x.name: decode_strict(DeclaredDatabase, encode(x.settings)) for x in file.provided if x.noun == NOUN
+        }
         self._requests = select_requests(stack.variables)
         self._steps: dict[str, _Step] = {}
         self._notices: list[str] = []
@@ -172,13 +182,20 @@ class _DeploymentPlanner:
             remove=tuple(request for request in stored if request not in self._requests),
         )
         written = [await self._with_conversion(each) for each in steps if each.is_write]
+        awaited = self._list_awaited(services)
+
+        async def apply(images: Mapping[str, str]) -> None:
+            with reuse_images(dict(images), may_download=False):
+                await _apply_steps(context, file.name, steps, awaited, substitutes)
+
         return ProviderPlan(
             services=services,
             steps=tuple(each.describe() for each in steps),
             notices=tuple(self._notices),
             objects=tuple(*self._list_objects(step, catalog) for step in written),
             volumes=tuple(get_volume_reference_names(each)[1] for each in volumes),
-            apply=partial(_apply_steps, context, file.name, steps, self._list_awaited(services), substitutes),
+            upload=partial(_upload_images, context, steps),
+            apply=apply,
         )
 
     # -- the file's databases
@@ -475,14 +492,16 @@ def list_written_objects(
         yield specs.build_archiver_spec(database, references)
 
 
-async def _apply_step(context: Context, step: _Step) -> Database:
-    """Store a database, and return its definition."""
-    old, new = step.old, step.new
-    if old is None:
-        return await store_new_database(context, new)
-    converts = step.converts == definitions.is_converting(new)
-    change = Change(database=new, base=old, converts=converts, refreshes_runtime=step.refreshes_runtime)
-    return await store_change(context, change)
+async def _upload_images(context: Context, steps: Sequence[_Step]) -> Images:
+    images = Images()
+    for step in steps:
+        if step.old is None:
+            images |= await operations.upload_images(context, step.new)
+        elif step.is_write:
+            images |= (await upload_change(context, step.build_change(step.old))).images
+        else:
+            images |= await operations.upload_job_image(context, step.new, is_required=False)
+    return images
 
 
 async def _apply_steps(
@@ -500,7 +519,11 @@ async def _apply_steps(
             raise Conflict(f"database {name} was changed during the deployment: deploy again")
         if step.is_write:
             note(f"{'creating' if step.old is None else 'updating'} database {name}")
-            stored[name] = await _apply_step(context, step)
+            stored[name] = await (
+                store_new_database(context, step.new)
+                if step.old is None
+                else store_change(context, step.build_change(step.old))
+            )
     for database in awaited:
         await lifecycle.wait_until_ready(context, stored.get(database.name, database))
     is_admin = await context.is_admin()

@@ -18,7 +18,8 @@ from swarmbus.kit.model.workloads.app_variables import RELEASE, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.apps import fetch_app
-from swarmbus.releases.workflows.deploying.deployment import Deployment, to_release_steps
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.deploying.preparation import to_release_steps
 from swarmbus.releases.workflows.planning.admission import admit_plan
 from swarmbus.releases.workflows.planning.apply import with_failed_jobs
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan, plan_services

@@ -1,64 +1,66 @@
-"""Deploys a stack as a release, and follows that release. Used by the deploy commands and the Python API."""
+"""Builds a stack, submits its deployment, and follows the release. Used by the deploy commands and the Python API."""
 
 from __future__ import annotations
 
-import asyncio
 import re
-from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial, wraps
 from itertools import takewhile
-from typing import Concatenate, Final, NamedTuple
+from typing import Concatenate, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from swarmbus.client.images import with_image
-from swarmbus.kit.errors import Code, Conflict, NotFound, SwarmError, Unimplemented
-from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.errors import Code, Conflict, NotFound, ResourceExhausted, SwarmError, Unimplemented
 from swarmbus.kit.messages.releases import (
-    PACKED_PLAN_BYTES_MAX,
-    PLAN_BYTES_MAX,
     ROTATIONS_FIELD,
     ReleaseEvent,
-    ReleaseProgress,
 )
 from swarmbus.kit.model.apps.app import App
-from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.previous_release.unknown_fields import ignore_unknown_field
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.releases.build_records import BuildRecord
 from swarmbus.kit.model.releases.records import (
     HintScope,
+    PlanAction,
     Release,
     ReleasePlan,
     ReleaseState,
     ReleaseStatus,
-    ReleaseStep,
-    check_is_latest,
-    pack_plan,
 )
 from swarmbus.kit.model.releases.verify_settings import DEFAULT_PATH
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.states import TaskState, UpdateState
 from swarmbus.kit.model.status.progress import Progress
-from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
-from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.scaling_text import describe_promotion
-from swarmbus.kit.model.workloads.stack_expiry import StackEnd
+from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.apps import fetch_app, get_pending_changes, store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.notices_part import print_deployment_notices
 from swarmbus.operations.reachability import Reachability, find_public_hosts
-from swarmbus.operations.stacks import list_stack_services, record_expiry
+from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.stored.kinds import Journal
+from swarmbus.operations.stored.submission import follow_operation, retry_while_following, submit_operation
 from swarmbus.releases.core.rollout.failures import decode_error
 from swarmbus.releases.workflows.deploying.app_files import check_app_files, check_directories_stay
 from swarmbus.releases.workflows.deploying.deploy_output import format_deploy_result, format_plan_changes
+from swarmbus.releases.workflows.deploying.operation import DEPLOYMENT, DeploymentProgress, PackedDeployment
 from swarmbus.releases.workflows.deploying.outcome import describe_failed_release
+from swarmbus.releases.workflows.deploying.preparation import (
+    TOO_LARGE,
+    DeploymentRequest,
+    UploadedStack,
+    check_is_current,
+    fits_in_record,
+    hash_specs,
+    pack_request,
+    prepare_release,
+    with_steps,
+)
 from swarmbus.releases.workflows.deploying.repeated_notices import hash_notice, select_new_notices
-from swarmbus.releases.workflows.deploying.turns import TURNS_MAX, may_plan_again, wait_for_turn
+from swarmbus.releases.workflows.deploying.turns import NOT_CHANGED, TURNS_MAX, may_plan_again, wait_for_turn
 from swarmbus.releases.workflows.planning import apply
 from swarmbus.releases.workflows.planning.access import hash_inputs
 from swarmbus.releases.workflows.planning.build import (
@@ -70,15 +72,12 @@ from swarmbus.releases.workflows.planning.build import (
     specs_for_plan,
     warn_about_files,
 )
-from swarmbus.releases.workflows.planning.drift import find_manual_changes
 from swarmbus.releases.workflows.planning.plan import (
     DeploymentPlan,
     ServiceStep,
     format_access,
-    format_short_difference,
-    manual_change_lines,
 )
-from swarmbus.releases.workflows.planning.planner import DeploymentPlanner, prepare_deployment
+from swarmbus.releases.workflows.planning.planner import DeploymentPlanner, create_planner, resolve_stack
 from swarmbus.releases.workflows.rollout.backup_steps import encode_backups
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.releases.workflows.rollout.rollout import Rollout
@@ -88,9 +87,6 @@ from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.releases.workflows.stack.versions import parse_tag_version
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
-
-RECONNECT_S: Final = 60.0
-RECONNECT_PAUSE_S: Final = 0.5
 
 _TIMESTAMP = re.compile(r"\d{8}-\d{6}$")
 
@@ -229,7 +225,7 @@ class Deployment:
     async def run(self, file: StackFile, app: SourceDeploySettings | None = None) -> DeploymentPlan:
         """Deploy a stack, and return the plan that was applied."""
         self.stack = file.name
-        self.context.output.on_interrupt = "interrupted: no service was changed"
+        self.context.output.on_interrupt = NOT_CHANGED
         built: _Built | None = None
 
         async def deploy() -> DeploymentPlan:
@@ -239,22 +235,26 @@ class Deployment:
             if app is not None and app.reload is not None and self._follows != app.follows:
                 history = await self.context.client.releases.list(file.name)
                 current = await app.reload([release for release in history if release.number > app.follows])
-            prepared, end, planner = await prepare_deployment(self.context, current, self.options)
+            resolved, expiry = await resolve_stack(self.context, current, self.options)
+            prepared, planner = await create_planner(self.context, resolved, self.options, expiry)
             earlier = await list_stack_services(self.context, file.name, with_retained=True)  # Databases are retained.
             if built is None or not built.is_current(prepared, planner.snapshot.variables):
                 plan, built = await self._build(prepared, planner, app)
-                prepared = built.add_images(prepared)
-                if prepared.builds or app is not None:
-                    plan = await planner.refresh_plan(plan, prepared, exclusive=app is not None)
             else:
-                prepared = built.add_images(prepared)
-                plan = await self._plan(prepared, planner, app, built.programs)
-            await self.check_is_current(file.name)
-            plan, release = await self._apply(prepared, end, planner, plan, app, built)
-            if end is None and not release.backups:
+                plan = await self._plan(built.add_images(prepared), planner, app, built.programs)
+            request = DeploymentRequest(
+                file=UploadedStack.from_file(built.add_images(resolved)),
+                release=await self._describe_release(prepared, plan, app, built.programs),
+                prunes=self.options.prune,
+                expiry=expiry,
+                uploads={**await provider.upload() for provider in planner.providers},
+                builds=tuple(built.records),
+                previewed_specs=None if app is None else hash_specs(planner.snapshot.service_specs),
+            )
+            plan = await self._deploy(request, plan)
+            if expiry is None and not request.release.backups:
                 await print_deployment_notices(self.context, file.name, earlier)
-            # After a failed or incomplete deployment, remove no objects, because the previous version may need them.
-            return self._with_pruned(plan, release) if self.is_complete else plan
+            return plan
 
         return await self.take_turn(file.name, deploy, is_deployment=True)
 
@@ -292,72 +292,91 @@ class Deployment:
         file = replace(file, services=services)
         return plan, _Built(file, variables, programs, pack_builds(file, programs, logs))
 
-    async def _apply(
-        self,
-        file: StackFile,
-        end: StackEnd | None,
-        planner: DeploymentPlanner,
-        plan: DeploymentPlan,
-        app: SourceDeploySettings | None,
-        built: _Built,
-    ) -> tuple[DeploymentPlan, ReleasePlan]:
-        context, note, programs = self.context, self.context.output.print_to_stderr, built.programs
-        await check_app_files(context, plan.steps, may_drop=self.options.drops_settings)
-        for remark in plan.remarks:
-            note(f"warning: {remark}")
-        # If the stack's expiry time changed, refresh the plan. The stack may have expired already, in which case the
-        # cluster was removing its objects until now.
-        if await record_expiry(context, file.name, end):
-            plan = await planner.refresh_plan(plan, file)
-        for provider in planner.providers:
-            await provider.apply()
-            plan = await apply.with_provided_ids(context, plan)
-        await self.check_is_current(file.name)
-        before = plan
-        plan, rotations = await apply.apply_stack_resources(context, file, plan)
-        await self._report_warnings(plan)
-        plan = await apply.with_failed_jobs(context, plan)
-        rotated = [each for each in plan.payloads if each.verb == "rotate"]
+    async def _describe_release(
+        self, file: StackFile, plan: DeploymentPlan, app: SourceDeploySettings | None, programs: Programs
+    ) -> ReleasePlan:
+        """Return the fields of the release that only this command knows."""
         release = ReleasePlan(
-            stack=plan.stack,
-            source=app.format_source(each.tag for each in programs.values())
-            if app
-            else ", ".join(name for name, _ in file.sources),
+            stack=file.name,
+            source=", ".join(name for name, _ in file.sources),
             file="---\n".join(text if text.endswith("\n") else f"{text}\n" for _, text in file.sources),
-            steps=to_release_steps(plan.steps),
-            rotated=tuple(f"{each.noun} {each.name}" for each in rotated),
-            rotations=rotations,
             change=get_pending_changes(file.name),
-            rollback_targets=await _find_rollback_targets(context, before, rotated),
             built=tuple(file.builds),
             input_digests=tuple(hash_inputs(file)),
             runtimes=self._report_runtimes(file, programs, is_app=app is not None),
-            notices=tuple(map(hash_notice, (*app.notices, *app.describe(programs)))) if app else (),
-            commit=app.commit if app else "",
-            commit_message=app.commit_message if app else "",
-            is_dirty=app is not None and app.is_dirty,
-            commit_path=app.commit_path if app else "",
-            is_app=app is not None,
-            hint_scope=app.hint_scope if app else HintScope(),
             backups=encode_backups(file),
-            pruned=tuple((each.noun, each.name) for each in plan.payloads if each.verb == "remove"),
         )
-        await self._start(release, built.records)
-        await apply.check_not_rotated(context.client, plan, planner.snapshot.admin_only.newly_trusted)
-        return plan, release
+        if app is not None:
+            release = replace(
+                release,
+                source=app.format_source(each.tag for each in programs.values()),
+                notices=tuple(map(hash_notice, (*app.notices, *app.describe(programs)))),
+                commit=app.commit,
+                commit_message=app.commit_message,
+                is_dirty=app.is_dirty,
+                commit_path=app.commit_path,
+                is_app=True,
+                hint_scope=app.hint_scope,
+            )
+        return await self._with_options(release, filter(None, (step.spec for step in plan.steps)))
 
-    def _with_pruned(self, plan: DeploymentPlan, release: ReleasePlan) -> DeploymentPlan:
-        """Return the plan without the removals of the objects that the release had to leave."""
-        if self.status.pruned is None:  # With --detach, the leader removes them once the new version is verified.
-            return plan
-        left = set(release.pruned) - set(self.status.pruned)
-        payloads = (replace(each, verb="leave") if (each.noun, each.name) in left else each for each in plan.payloads)
-        return replace(plan, payloads=tuple(payloads))
+    async def _deploy(self, request: DeploymentRequest, preview: DeploymentPlan) -> DeploymentPlan:
+        """Have the leader prepare and run the release. Return ``preview`` with the steps that were applied instead."""
+        context, stack = self.context, preview.stack
+        try:
+            progress = await self._prepare_on_leader(request, preview)
+        except Unimplemented:
+            context.output.on_interrupt = NOT_CHANGED
+            journal = Journal[DeploymentProgress]()
+            release = await prepare_release(context, request, journal)
+            progress = journal.checkpoint or DeploymentProgress()
+            await self._start(release, request.builds)
+        else:
+            self._note_start(stack, progress.number)
+            fetch = partial(context.client.releases.get, stack, progress.number)
+            reply = await retry_while_following(fetch, _suggest_history(stack))
+            assert reply.plan is not None, "a user can read their own release"
+            release = reply.plan
+            await self._follow(reply.release, release)
+            await self._report_outcome(release)
+        await apply.check_not_rotated(context.client, progress.trusted, progress.version_ids)
+        # A release can leave objects that it was to remove. With --detach, it removes them later.
+        left = set() if self.status.pruned is None else set(release.pruned) - set(self.status.pruned)
+        payloads = (replace(x, verb="leave") if (x.noun, x.name) in left else x for x in progress.payloads)
+        return replace(
+            preview,
+            steps=tuple(ServiceStep(verb=step.verb, name=step.name) for step in release.all_steps),
+            provided=tuple(ObjectDeployStep(**asdict(change)) for change in progress.provided),
+            payloads=tuple(ObjectDeployStep(**asdict(change)) for change in payloads),
+        )
+
+    async def _prepare_on_leader(self, request: DeploymentRequest, preview: DeploymentPlan) -> DeploymentProgress:
+        """Return once the release has started. Raises Unimplemented if the leader can't start it."""
+        context, stack, request_id = self.context, preview.stack, SystemIds().new("request")
+        history = f"`swarmctl stack history {stack}`"
+        context.output.on_interrupt = (
+            f"interrupted: run `swarmctl operation ls`, and then {history}, to see whether the deployment started"
+        )
+        try:
+            packed = PackedDeployment(
+                stack=stack,
+                request_id=request_id,
+                changes_provided=any(step.verb != PlanAction.LEAVE for step in preview.provided),
+                request=pack_request(request),
+            )
+            operation = await submit_operation(context, DEPLOYMENT, packed, request_id)
+        except (ResourceExhausted, UnicodeError) as error:  # The name of a local file can be invalid UTF-8.
+            raise Unimplemented(str(error)) from None
+        context.output.on_interrupt = NOT_CHANGED  # This applies again if the operation fails.
+        on_interrupt = (
+            f"stopped waiting; the cluster continues the deployment of {stack}. Run {operation.format_command('wait')}"
+            f", and then {history}, to see its outcome"
+        )
+        return msgspec.msgpack.decode(await follow_operation(context, operation, on_interrupt), type=DeploymentProgress)
 
     async def check_is_current(self, stack: str) -> None:
-        """Raise Conflict if the options or the turn expect another latest release. The leader checks that again."""
-        if (follows := self._get_follows()) is not None:
-            check_is_latest(follows, await self.context.client.releases.list(stack))
+        """Raise Conflict if the options or the turn expect another latest release."""
+        await check_is_current(self.context, stack, self._get_follows())
 
     def _get_follows(self) -> int | None:
         return self._follows if self.options.follows is None else self.options.follows
@@ -389,11 +408,11 @@ class Deployment:
     async def release(self, plan: ReleasePlan) -> bool:
         """Start a release with this deployment's options, and wait for it. Return whether all steps were applied."""
         await check_app_files(self.context, plan.steps, may_drop=self.options.drops_settings)
-        return await self._start(plan)
+        await self._start(plan := await self._with_options(with_steps(plan, plan.steps), plan.specs.values()))
+        return self.status.applied == len(plan.steps)
 
-    async def _start(self, plan: ReleasePlan, builds: Sequence[BuildRecord] = ()) -> bool:
-        context, plan = self.context, await self._with_check_path(self._with_options(plan))
-        plan = replace(plan, public_hosts=await find_public_hosts(context, plan.specs.values()))
+    async def _start(self, plan: ReleasePlan, builds: Sequence[BuildRecord] = ()) -> None:
+        context = self.context
         context.output.on_interrupt = (
             f"interrupted: run `swarmctl stack history {plan.stack}` to see whether the release started"
         )
@@ -405,9 +424,13 @@ class Deployment:
                 await store_app_change(context.client, plan.stack, plan.change, app.revision)
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
         else:
-            self.number = started.number
+            self._note_start(plan.stack, started.number)
             await save_builds(context, plan.stack, builds)
             await self._follow(started, plan)
+        await self._report_outcome(plan)
+
+    async def _report_outcome(self, plan: ReleasePlan) -> None:
+        context = self.context
         context.output.on_interrupt = ""
         for name in self.status.awaiting_promotion:
             context.output.print_to_stderr(describe_promotion(name))
@@ -424,22 +447,19 @@ class Deployment:
             if not (stopped.code == Code.CONFLICT and self.failures and self.status.state is ReleaseState.ROLLED_BACK):
                 raise decode_error(stopped)
             context.output.print_to_stderr(f"warning: {stopped.message}")  # The failure determines the exit code.
-        return self.status.applied == len(plan.steps)
 
     async def _submit(self, plan: ReleasePlan) -> Release | None:
         """Return the release that the leader runs, or None if this command must run it."""
         context = self.context
         with suppress(Unimplemented):  # The leader is in safe mode, for which 0.5.0 uses this error.
-            if _fits_in_record(plan):
+            if fits_in_record(plan):
                 with ignore_unknown_field(ROTATIONS_FIELD):
                     return await context.client.releases.start(plan)
-            if _fits_in_record(replace(plan, rotations=())):
+            if fits_in_record(replace(plan, rotations=())):
                 context.output.on_interrupt = "interrupted: secrets may have changed. Deploy again to continue"
                 await apply_rotations(context, plan)
                 return await context.client.releases.start(replace(plan, rotations=()))
-            context.output.print_to_stderr(
-                "warning: the stack is too large to be recorded as a release, so this command must run until its end"
-            )
+            context.output.print_to_stderr(f"warning: {TOO_LARGE}, so this command must run until its end")
         return None
 
     async def _check_reachability(self, plan: ReleasePlan) -> None:
@@ -449,13 +469,11 @@ class Deployment:
                 services = await list_stack_services(self.context, plan.stack)
                 await self._reachability.check(services, is_running=self.options.wait)
 
-    def _with_options(self, plan: ReleasePlan) -> ReleasePlan:
-        options, steps = self.options, plan.steps
-        count = sum(1 for _ in takewhile(lambda step: step.spec is None, reversed(steps)))
+    async def _with_options(self, plan: ReleasePlan, specs: Iterable[ServiceSpec]) -> ReleasePlan:
+        options = self.options
         return replace(
-            plan,
-            steps=steps[: len(steps) - count],
-            removals=steps[len(steps) - count :],
+            await self._with_check_path(plan),
+            public_hosts=await find_public_hosts(self.context, specs),
             rolls_back=plan.is_app or plan.is_rollback if options.rolls_back is None else options.rolls_back,
             timeout_s=options.timeout_s,
             idle_s=options.idle_s,
@@ -488,14 +506,17 @@ class Deployment:
     async def _save(self, status: ReleaseStatus) -> None:
         self.status = status
 
+    def _note_start(self, stack: str, number: int) -> None:
+        self.number, self.status = number, ReleaseStatus()
+        self.context.output.on_interrupt = (
+            f"stopped waiting; the cluster continues release {number}. Run `swarmctl stack history {stack}` to see "
+            "its outcome"
+        )
+
     async def _follow(self, release: Release, plan: ReleasePlan) -> None:
         """Show a release's events until it finishes or needs a promotion. Without ``wait``, stop once it is applied."""
         replay, cursor = _EventReplay(self.context, self.observer), ""
-        self.number, self.status = release.number, ReleaseStatus()
-        self.context.output.on_interrupt = (
-            f"stopped waiting; the cluster continues release {release.number}. Run `swarmctl stack history "
-            f"{release.stack}` to see its outcome"
-        )
+        hint = _suggest_history(release.stack)
         # The leader keeps the order of the steps. An application's deployment still waits for its release command, to
         # report the outcome.
         leaves_jobs = plan.is_rollback or not plan.is_app
@@ -504,7 +525,7 @@ class Deployment:
             return self.options.wait or not (event.is_verifying or (leaves_jobs and event.waits_for))
 
         while self.status.state.is_running:
-            reply = await self._fetch_progress(release, cursor)
+            reply = await retry_while_following(partial(self.context.client.releases.follow, release, cursor), hint)
             cursor, self.status = reply.cursor, reply.status or self.status
             events = list(takewhile(is_shown, reply.events))
             for event in events:
@@ -522,18 +543,6 @@ class Deployment:
         for error in self.status.errors:
             replay.show(ReleaseEvent(error=error))  # Its event may have been lost with the leader.
 
-    async def _fetch_progress(self, release: Release, cursor: str) -> ReleaseProgress:
-        """Return a release's next events. The release continues without this client, so wait for a restarting manager."""
-        deadline = self.context.clock.monotonic() + RECONNECT_S
-        while True:
-            try:
-                return await self.context.client.releases.follow(release, cursor)
-            except SwarmError as error:
-                if not is_transient(error) or self.context.clock.monotonic() >= deadline:
-                    error.add_note(f"run `swarmctl stack history {release.stack}` to see the outcome of the release")
-                    raise
-            await asyncio.sleep(RECONNECT_PAUSE_S)
-
     async def describe_result(self, stack: str, *, as_lines: bool) -> str:
         """Return the text that states which version runs after a complete deployment, and where it can be reached."""
         if self.is_skipped:
@@ -550,20 +559,9 @@ class Deployment:
             stack, running, addresses, is_ready=self.options.wait, as_lines=as_lines, ailing=self.status.tolerated
         )
 
-    async def _report_warnings(self, plan: DeploymentPlan) -> None:
-        note = self.context.output.print_to_stderr
-        for each in plan.payloads:
-            if each.why:
-                outcome = "rotated" if each.verb == "rotate" else "unchanged"
-                note(f"warning: {each.noun} {each.name} is {outcome}: {each.why}")
-        if plan.default_network_warning:
-            note(f"warning: {plan.default_network_warning}")
-        if not self.options.quiet:
-            for notice in plan.notices:
-                note(notice)
-        plan = replace(plan, by_hand=await find_manual_changes(self.context, plan))
-        for line in manual_change_lines(plan, format_short_difference):
-            note(f"warning: {line[2:]}")
+
+def _suggest_history(stack: str) -> str:
+    return f"run `swarmctl stack history {stack}` to see the outcome of the release"
 
 
 def in_turn[**Options, ResultT](
@@ -576,47 +574,3 @@ def in_turn[**Options, ResultT](
         return await deployment.take_turn(stack, partial(change, deployment, stack, *args, **options))
 
     return run
-
-
-def _fits_in_record(plan: ReleasePlan) -> bool:
-    return len(msgspec.msgpack.encode(plan)) <= PLAN_BYTES_MAX and len(pack_plan(plan)) <= PACKED_PLAN_BYTES_MAX
-
-
-def to_release_steps(steps: Iterable[ServiceStep]) -> tuple[ReleaseStep, ...]:
-    shared = set(ReleaseStep.__struct_fields__) - {"needs"}
-    return tuple(ReleaseStep(needs=step.after, **{name: getattr(step, name) for name in shared}) for step in steps)
-
-
-async def _find_rollback_targets(
-    context: Context, plan: DeploymentPlan, rotated: Iterable[ObjectDeployStep]
-) -> dict[str, ServiceSpec]:
-    """Return the specs from before a config's rotation, or from before an update of which no task runs."""
-    configs = {each.name for each in rotated if each.noun == "config"}
-    services = {each.name: each for each in await list_stack_services(context, plan.stack)}
-    targets = {}
-    for step in plan.steps:
-        if step.old is None or step.spec is None or step.name not in services:
-            continue
-        if any(each.config_name in configs for each in step.old.task.container.configs):
-            targets[step.name] = step.old
-        if step.spec != step.old and (earlier := await _find_spec_before_stalled_update(context, services[step.name])):
-            targets[step.name] = earlier
-    return targets
-
-
-async def _find_spec_before_stalled_update(context: Context, service: Service) -> ServiceSpec | None:
-    update, previous = service.update_status, service.previous_spec
-    if previous is None or update is None or update.state not in {UpdateState.UPDATING, UpdateState.PAUSED}:
-        return None
-    # The cluster sets a failure action for its own updates, such as a rotation, whose previous spec may be older.
-    if update.on_failure is not None:
-        return None
-    if get_canary_status(service) is not None:  # The cluster keeps the stable version as the target.
-        return None
-    async with aclosing(context.client.services.progress(service.id)) as found:
-        slots = (await anext(found)).slots
-    # A new task that still shares its slot hasn't passed its release's check.
-    tasks = await context.client.tasks.list(Filters(service_ids=(service.id,)))
-    counts = Counter(each.slot or each.node_id for each in tasks if each.desired_state is TaskState.RUNNING)
-    running = (each for each in slots if each.current and each.state is TaskState.RUNNING)
-    return None if any(counts[each.slot or each.node_id] == 1 for each in running) else previous

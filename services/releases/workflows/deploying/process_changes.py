@@ -11,7 +11,8 @@ from swarmbus.kit.model.releases.records import PlanAction, ReleasePlan
 from swarmbus.kit.model.releases.steps import starts_tasks
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.operations.context import Context
-from swarmbus.releases.workflows.deploying.deployment import Deployment, to_release_steps
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.deploying.preparation import to_release_steps
 from swarmbus.releases.workflows.planning.admission import admit_plan
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan, ServiceStep
 from swarmbus.spec.field_differences import diff_specs

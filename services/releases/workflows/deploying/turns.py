@@ -1,5 +1,7 @@
 """Makes the changes to a stack wait their turn, so that each is planned from, and can return to, a verified version.
 
+A deployment also waits for a release that the leader is preparing, because both could create the same objects.
+
 A command waits until no release is in progress, notes the latest one, and then plans. The leader rejects the plan if
 another release has started since (``ReleasePlan.follows``), and the command waits and plans again.
 
@@ -15,12 +17,14 @@ from contextlib import suppress
 from itertools import count
 from typing import Final
 
-from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, PermissionDenied, SwarmError
+from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, PermissionDenied, SwarmError, Unimplemented
 from swarmbus.kit.model.releases.records import Release, ReleaseState, get_latest_number
 from swarmbus.kit.model.releases.remedies import suggest_rollback
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID
+from swarmbus.kit.model.stored_operations import OperationState, StoredOperation
 from swarmbus.operations.context import Context
 
+NOT_CHANGED: Final = "interrupted: no service was changed"
 TURNS_MAX: Final = 100
 POLL_S: Final = 0.5
 _POLLS_PER_SAFE_MODE_CHECK: Final = 20
@@ -47,27 +51,44 @@ def may_plan_again(history: Sequence[Release], follows: int) -> bool:
 async def wait_for_turn(context: Context, stack: str, timeout_s: float | None, *, is_deployment: bool) -> int:
     """Return the number of the stack's latest release, once a change may follow it."""
     started_at = context.clock.monotonic()
-    announced = 0
+    announced = ""
     polls = count()
     while True:
         try:
+            preparing = await _find_preparation(context, stack) if is_deployment else None
             history = await context.client.releases.list(stack)
         except InvalidArgument, PermissionDenied:  # The change itself explains why the user can't have this stack.
             return 0
         blocking = find_blocking_release(history, is_deployment=is_deployment)
-        if blocking is None or (next(polls) % _POLLS_PER_SAFE_MODE_CHECK == 0 and await _is_in_safe_mode(context)):
+        if blocking is not None:
+            name, text = f"release {blocking.number} of {stack}", _describe_wait(blocking, history)
+        elif preparing is not None:
+            name = f"the {preparing.scope.title}"
+            text = f"waiting for {name}; to cancel it, run {preparing.format_command('cancel')}"
+        else:
             return get_latest_number(history)
-        if blocking.number != announced:
-            announced = blocking.number
-            context.output.on_interrupt = "interrupted: no service was changed"
-            context.output.print_to_stderr(_describe_wait(blocking, history))
+        if next(polls) % _POLLS_PER_SAFE_MODE_CHECK == 0 and await _is_in_safe_mode(context):
+            return get_latest_number(history)
+        if name != announced:
+            announced = name
+            context.output.on_interrupt = NOT_CHANGED
+            context.output.print_to_stderr(text)
         if timeout_s is not None and context.clock.monotonic() - started_at >= timeout_s:
             context.output.on_interrupt = ""
             raise DeadlineExceeded(
-                f"release {blocking.number} of {stack} is still in progress, so nothing was changed",
+                f"{name} is still in progress, so nothing was changed",
                 hint=f"try again when `swarmctl stack history {stack}` shows its outcome",
             )
         await asyncio.sleep(POLL_S)
+
+
+async def _find_preparation(context: Context, stack: str) -> StoredOperation | None:
+    with suppress(Unimplemented):
+        for operation in await context.client.operations.list():
+            scope = operation.scope
+            if scope.is_deployment and scope.stack == stack and operation.state is OperationState.RUNNING:
+                return operation
+    return None
 
 
 def _describe_wait(blocking: Release, history: Sequence[Release]) -> str:

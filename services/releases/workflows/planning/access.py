@@ -55,7 +55,7 @@ async def with_access(client: Client, plan: DeploymentPlan, file: StackFile) -> 
     )
     if inputs := hash_inputs(file):
         # The plan has the result of every input, except that of a Docker build.
-        is_same = plan.has_no_changes and all(each.folder for each in file.builds.values())
+        is_same = plan.has_no_changes and all(each.is_directory for each in file.built.values())
         known = tuple(inputs) if is_same else await _fetch_known_inputs(client, plan.stack)
         users |= {(item, digest not in known): [] for digest, item in inputs.items()}
     access = (

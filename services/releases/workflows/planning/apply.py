@@ -153,15 +153,15 @@ async def with_provided_ids(context: Context, plan: DeploymentPlan) -> Deploymen
     return _with_resolved_references(plan, resolve)
 
 
-async def check_not_rotated(client: Client, plan: DeploymentPlan, keys: Collection[tuple[str, str]]) -> None:
-    """Raise Conflict if another client rotated one of these secrets or configs, which are keyed by lowercase name."""
+async def check_not_rotated(client: Client, keys: Collection[tuple[str, str]], version_ids: Container[str]) -> None:
+    """Raise Conflict if another client rotated one of these secrets or configs."""
     current = select_current_versions(await list_secrets_and_configs(client) if keys else ())
-    for step in plan.payloads:
-        found = current.get((step.noun, step.name))
-        if found is not None and (step.noun, step.name.lower()) in keys and found.id not in plan.versions:
+    for noun, name in keys:
+        found = current.get((noun, name))
+        if found is not None and found.id not in version_ids:
             raise Conflict(
-                f"{step.noun} {step.name} was rotated by another client before it became admin-only",
-                hint=f"restore its data with `swarmctl {step.noun} rotate {step.name} FILE`",
+                f"{noun} {name} was rotated by another client before it became admin-only",
+                hint=f"restore its data with `swarmctl {noun} rotate {name} FILE`",
             )
 
 

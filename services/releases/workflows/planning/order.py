@@ -138,8 +138,8 @@ def _find_backing_services(
     """
 
     def identify_code(name: str) -> object:
-        if (build := file.builds.get(name)) is not None:
-            return build.folder, build.dockerfile
+        if (build := file.built.get(name)) is not None:
+            return build.source
         return identify_repository(specs[name].task.container.image) or name
 
     def may_be_used(name: str) -> bool:

@@ -1,13 +1,13 @@
 """Builds the plan of a deployment from one snapshot of the cluster.
 
-The digests of built images and the IDs of new objects aren't known at planning time. ``Planner.refresh_plan`` and
-``apply.apply_stack_resources`` fill them in later. A plan is rebuilt only if it is out of date.
+A dry run, the check before an upload, and the runner all use this planner. The IDs of new objects aren't known at
+planning time, so ``apply.apply_stack_resources`` inserts them later.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -75,6 +75,7 @@ from swarmbus.releases.workflows.stack.last_applied import get_stored_fingerprin
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.differences import find_differences, find_file_differences
 from swarmbus.spec.registry import add_registry_auth
+from swarmbus.spec.stack.build import identify_builds
 from swarmbus.spec.stack.file import StackFile, with_used_variables
 from swarmbus.spec.stack.network_changes import plan_network_changes
 from swarmbus.spec.stack.network_drivers import describe_driver_choices, select_network_drivers
@@ -94,18 +95,6 @@ class ClusterSnapshot(NamedTuple):
     @property
     def service_specs(self) -> dict[str, ServiceSpec]:
         return {each.name: each.spec for each in self.services}
-
-    def get_specs_by_id(self, stack: str) -> dict[str, object]:
-        """Return the specs of all objects by ID.
-
-        The stack's expiry record is omitted, because the deployment itself writes it.
-        """
-        objects: tuple[Service | Secret | Config | Network, ...] = (
-            *self.services,
-            *self.payloads,
-            *self.networks.values(),
-        )
-        return {each.id: each.spec for each in objects if each.name != expiry_record_name(stack)}
 
 
 async def read_snapshot(context: Context, file: StackFile) -> ClusterSnapshot:
@@ -131,7 +120,7 @@ class DeploymentPlanner:
         self._context = context
         self._options = options
         self._nodes = nodes
-        self._expiry = expiry
+        self.expiry = expiry
         self.snapshot = snapshot
         self.providers = providers
 
@@ -148,7 +137,7 @@ class DeploymentPlanner:
             raise errors.NotFound(f"external {missing[0].noun} {missing[0].name!r} from the stack file does not exist")
         wanted = {(each.noun, each.name) for each in file.payloads} | {("config", expiry_record_name(file.name))}
         gone = filter_keys_by_stack(payloads, STACK_LABEL, file.name) - wanted if prune else set()
-        steps = await asyncio.to_thread(self._plan_services, file, file.services, prune=True)
+        steps = await asyncio.to_thread(self._plan_services, file)
         steps = tuple(step for step in steps if step.spec is not None or prune or step.name in file.retired)
         new = tuple(step.name for step in steps if step.verb is PlanAction.CREATE)
         if taken := await self._context.client.services.list(Filters(names=new)) if new else ():
@@ -181,36 +170,14 @@ class DeploymentPlanner:
         )
         return await self._order_and_check(plan, file)
 
-    async def refresh_plan(self, plan: DeploymentPlan, file: StackFile, *, exclusive: bool = False) -> DeploymentPlan:
-        """Return the plan with the uploaded images of ``file``, or a new plan if the cluster has changed.
-
-        With ``exclusive``, raise Conflict instead if a service has changed, because the user has already seen the plan.
-        """
+    async def plan_again(self, file: StackFile) -> DeploymentPlan:
+        """Return a plan from a new snapshot. The providers' plans stay the same."""
         before, self.snapshot = self.snapshot, await read_snapshot(self._context, file)
         if before.variables.attachments != self.snapshot.variables.attachments:
             raise errors.Conflict(f"the attachments of {file.name} were changed during the deployment: deploy again")
-        old, now = before.service_specs, self.snapshot.service_specs
-        if exclusive:
-            for name in sorted({*now, *old}):
-                if now.get(name) != old.get(name):
-                    raise concurrent_change_error(
-                        name, "changed" if name in old and name in now else "removed" if name in old else "created"
-                    )
-        specs = [each for each in file.services if each.annotations.name in file.builds]
-        uploaded = {step.name: step for step in self._plan_services(file, specs, prune=False)}
-        steps = (
-            replace(uploaded.get(step.name, step), after=step.after, after_backing=step.after_backing)
-            for step in plan.steps
-        )
-        updated = replace(plan, steps=tuple(steps))
-        # Plan again if the new image makes a service join the default network, because the existing plan may not create
-        # that network. A service joins it only when its tasks are replaced anyway.
-        joins_network = updated.default_network_warning != plan.default_network_warning
-        if joins_network or before.get_specs_by_id(file.name) != self.snapshot.get_specs_by_id(file.name):
-            return await self.build_plan(file)
-        return plan if updated == plan else await self._order_and_check(updated, file)
+        return await self.build_plan(file)
 
-    def _plan_services(self, file: StackFile, specs: Iterable[ServiceSpec], *, prune: bool) -> tuple[ServiceStep, ...]:
+    def _plan_services(self, file: StackFile) -> tuple[ServiceStep, ...]:
         ids = {key: each.id for key, each in select_current_versions(self.snapshot.payloads).items()}
         # `stack deploy` doesn't label a service as a process, but keeps the label from an earlier `deploy`.
         processes = {each.name: each.spec for each in self.snapshot.services if is_app_process(each.spec)}
@@ -227,13 +194,13 @@ class DeploymentPlanner:
 
         wanted = (
             with_variables(spec) if is_app_process(spec) or spec.annotations.name in processes else spec
-            for spec in resolve_service_references(specs, ids, self.snapshot.networks)
+            for spec in resolve_service_references(file.services, ids, self.snapshot.networks)
         )
         promoted = admin_only.find_promoted(file.services, self.snapshot.service_specs)
         names = _name_directories(file, self.snapshot.service_specs)
         wanted = (with_directory(each, names.get(each.annotations.name, "")) for each in wanted)
         routed = render_routes(list(wanted), variables, admin_only)
-        return plan_services(routed, self.snapshot.services, prune=prune, by_default=file.by_default, promoted=promoted)
+        return plan_services(routed, self.snapshot.services, prune=True, by_default=file.by_default, promoted=promoted)
 
     async def _order_and_check(self, plan: DeploymentPlan, file: StackFile) -> DeploymentPlan:
         """Put the plan's steps in order, and add its warnings. Raises the error that would reject one of its writes."""
@@ -276,11 +243,11 @@ class DeploymentPlanner:
         return {names[each.service_id] for each in statuses if each.running}
 
     def _plan_expiry_write(self, stack: str) -> PlannedConfig | None:
-        if self._expiry is None:
+        if self.expiry is None:
             return None
         name = expiry_record_name(stack)
         exists = ("config", name) in select_current_versions(self.snapshot.payloads)
-        spec = ConfigSpec(annotations=Annotations(name=name, labels=self._expiry.labels))
+        spec = ConfigSpec(annotations=Annotations(name=name, labels=self.expiry.labels))
         return PlannedConfig(action="update" if exists else "create", spec=spec)
 
 
@@ -305,18 +272,16 @@ def _describe_overridden_sizes(plan: DeploymentPlan, file: StackFile) -> list[st
 def _name_directories(file: StackFile, current: Mapping[str, ServiceSpec]) -> dict[str, str]:
     """Return the directory of each service that runs an application or an uploaded directory."""
     builds = {
-        name: (replace(build, image=""), get_sharing_key(spec.task))
+        name: (build.options, get_sharing_key(spec.task))
         for spec in file.services
-        if (build := file.builds.get(name := spec.annotations.name))
-        if build.folder or is_app_process(spec) or is_app_process(current.get(name, spec))
+        if (build := file.built.get(name := spec.annotations.name))
+        if build.is_directory or is_app_process(spec) or is_app_process(current.get(name, spec))
     }
     return name_directories(file.name, builds, current.values())
 
 
-async def prepare_deployment(
-    context: Context, file: StackFile, options: DeployOptions
-) -> tuple[StackFile, StackEnd | None, DeploymentPlanner]:
-    """Return the file with its image digests, network drivers, and attachments, the stack's expiry, and a planner."""
+async def resolve_stack(context: Context, file: StackFile, options: DeployOptions) -> tuple[StackFile, StackEnd | None]:
+    """Return the file with its logins, image digests, and network drivers, and its expiry. Only a command calls this."""
     existing = {service.name: service.spec for service in await list_stack_services(context, file.name)}
     file, end = await with_expiry(context, await confine_native_processes(context, file, existing), options.ttl)
     specs = file.services
@@ -337,6 +302,13 @@ async def prepare_deployment(
     if options.updates_runtimes:
         file = replace(file, builds={name: replace(x, updates_runtimes=True) for name, x in file.builds.items()})
     file = replace(file, services=tuple(by_name.values()), networks=select_network_drivers(file.networks, nodes))
+    return replace(file, built=identify_builds(file.builds)), end
+
+
+async def create_planner(
+    context: Context, file: StackFile, options: DeployOptions, end: StackEnd | None
+) -> tuple[StackFile, DeploymentPlanner]:
+    """Return a resolved file with its attachments, and its planner. This reads nothing but the cluster."""
     snapshot = await read_snapshot(context, file)
     file = replace(file, services=with_chosen_port(file.services, snapshot.variables.environment))
     file = with_used_variables(file, snapshot.variables.environment, [PUBLISHED_PORT])
@@ -348,12 +320,13 @@ async def prepare_deployment(
         )
         volumes = (*end.volumes, *directories, *(*each.volumes for each in providers))
         end = replace(end, volumes=tuple(dict.fromkeys(volumes)))
-    return file, end, DeploymentPlanner(context, options, nodes, snapshot, end, providers)
+    return file, DeploymentPlanner(context, options, await context.client.nodes.list(), snapshot, end, providers)
 
 
 async def plan_stack(context: Context, file: StackFile, options: DeployOptions) -> tuple[StackFile, DeploymentPlan]:
     """Return the file with the images that it would run, and the plan. Changes nothing, and builds nothing."""
-    file, _, planner = await prepare_deployment(context, file, options)
+    file, end = await resolve_stack(context, file, options)
+    file, planner = await create_planner(context, file, options, end)
     existing, variables = planner.snapshot.service_specs, planner.snapshot.variables
     specs, rebuilt = await predict_builds(context, file, existing, variables, options)
     file = replace(file, services=specs)

@@ -65,8 +65,10 @@ class ProviderPlan(NamedTuple):
     """The objects that ``apply`` writes, so that the cluster can check them with the rest of the plan."""
     volumes: tuple[str, ...]
     """For a preview, the volumes that expire with it, in the format of the expiry record."""
-    apply: Callable[[], Awaitable[None]]
-    """Applies the steps, and returns when the services can use the objects."""
+    upload: Callable[[], Awaitable[Mapping[str, str]]]
+    """Uploads the images that the steps need, which the runner can't download, and returns their names."""
+    apply: Callable[[Mapping[str, str]], Awaitable[None]]
+    """Applies the steps with those images, and returns when the services can use the objects."""
 
 
 class Provider(Protocol):

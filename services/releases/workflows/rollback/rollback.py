@@ -37,7 +37,8 @@ from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_services, select_current_versions
 from swarmbus.releases.core.port_changes import list_port_conflicts
 from swarmbus.releases.core.rollout.rollback import may_have_converted_data
-from swarmbus.releases.workflows.deploying.deployment import Deployment, to_release_steps
+from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.deploying.preparation import to_release_steps
 from swarmbus.releases.workflows.planning.admission import admit_plan
 from swarmbus.releases.workflows.planning.dropped_settings import check_dropped_settings
 from swarmbus.releases.workflows.planning.handovers import fetch_volume_notices
