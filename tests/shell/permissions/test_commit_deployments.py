@@ -265,7 +265,7 @@ def test_push_replaces_code_or_drops_data_only_on_request(
         old = repository.commit(stack(**volumes))
         await push(repository.commit(stack(image="web:2", **volumes)))
         for source, reason in (
-            (old, "not a fast-forward"),
+            (old, "not a fast-forward.*which (?!user )[^,]+ deployed"),
             (repository.commit(stack(environment={"A": "$TOKEN"}, **volumes)), "not set"),
             (repository.commit(stack(volumes=["./data:/data"])), "path of the repository"),
             (repository.commit(stack(image="web:3")), "would lose volume blog_data"),

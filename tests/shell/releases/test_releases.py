@@ -338,6 +338,33 @@ def test_history_is_bounded_and_retains_its_images(run: Any) -> None:
     run(test)
 
 
+def test_history_evicts_repeats_before_release_that_changed_the_code(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarmbus.dispatcher.core.releases.control.RELEASES_MAX", 4)
+
+    async def test(blog: Blog) -> None:
+        for image in "v1", "v2", "v2", "v2", "v2", "v2":
+            await blog.deploy(render(web=image), stable_s=0)
+        assert [each.number for each in await blog.client.releases.list("blog")] == [1, 2, 5, 6]
+
+    run(test)
+
+
+@pytest.mark.parametrize("action", ["rollback", "pause"])
+def test_report_of_crash_knows_failure_action_of_service(run: Any, action: str) -> None:
+    deploy = {**QUICK, "update_config": {"monitor": "10ms", "failure_action": action}}
+
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(web={"image": "v1", "deploy": deploy}))
+        deploying = await blog.start_watched_release(render(web={"image": "v2", "deploy": deploy}))
+        await blog.crash("web")
+        with pytest.raises(DeployFailed) as failure:
+            await deploying
+        assert blog.images() == {"web": "v1" if action == "rollback" else "v2"}
+        assert ("without a rollback" in str(failure.value.__notes__)) == (action == "pause")
+
+    run(test)
+
+
 def test_image_of_rolled_back_release_makes_way_first(run: Any) -> None:
     async def test(blog: Blog) -> None:
         for image in ("v1", "v2", "v3"):

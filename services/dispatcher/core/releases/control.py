@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import dropwhile
+from itertools import dropwhile, pairwise
 from typing import Final
 
 import msgspec
@@ -356,17 +356,25 @@ def _list_conflicts(active: ReleasePlan, new: ReleasePlan) -> list[str]:
 
 
 def _select_expired(earlier: Sequence[ReleaseRecord], new: Release) -> list[ReleaseRecord]:
-    """Return the records to remove for a new one: first those that a later one repeats, and then the oldest.
+    """Return the records to remove for a new one: first those that another one makes redundant, and then the oldest.
 
     Active releases and the last release that succeeded are always retained.
     """
     earlier = [each for each in earlier if each.release.is_partial == new.is_partial]
     good = [each for each in earlier if each.release.state is ReleaseState.SUCCEEDED and not each.release.is_partial]
-    newest = {each.fingerprint: each for each in good}
+    repeats = {later.release.id for before, later in pairwise(earlier) if _is_repeat(before, later)}
+    newest = {each.fingerprint: each for each in good if each.release.id not in repeats}
     # If newer releases evicted an active release's record, that release could no longer be verified or rolled back.
     candidates = [each for each in earlier if not each.release.state.is_active and each not in good[-1:]]
     candidates.sort(key=lambda each: newest.get(each.fingerprint, each) is each)
     return candidates[: max(0, len(earlier) + 1 - (PARTIAL_RELEASES_MAX if new.is_partial else RELEASES_MAX))]
+
+
+def _is_repeat(before: ReleaseRecord, later: ReleaseRecord) -> bool:
+    """Return whether a deployment changed nothing. An operator's specs can't replace an admin's."""
+    is_same = (before.fingerprint, before.author) == (later.fingerprint, later.author)
+    is_verified = before.release.state is ReleaseState.SUCCEEDED and not before.release.is_partial
+    return is_same and is_verified and not later.release.restores
 
 
 def _counts_toward_share(record: ReleaseRecord, operator: User) -> bool:

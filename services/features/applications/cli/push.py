@@ -34,6 +34,7 @@ from swarmbus.features.applications.workflows.source.app_setup import SetupOffer
 from swarmbus.features.applications.workflows.source.app_source import detect_app_origin
 from swarmbus.features.applications.workflows.source.setup_state import fetch_last_offer
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.releases.records import Release, ReleaseState, find_current_release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.operations.apps import fetch_app
@@ -125,7 +126,7 @@ class Push:
             history = await context.client.releases.list(self.app)
             base = _find_base(history, is_deployed=bool(await list_stack_services(context, self.app)))
             if base and not is_forced and f"{target}:{base.commit}" not in options["cas"]:
-                self._check_fast_forward(base, commit)
+                await self._check_fast_forward(context, base, commit)
 
         await check_history()
         refspec = target.removeprefix("refs/heads/") if name == target else f"{name}:{target}"
@@ -153,11 +154,12 @@ class Push:
             with retrying_with(offer.format_next_command, lambda x: format_command(f"path={Path(checkout.path, x)}")):
                 return await deploy_and_report(context, flags, settings, offer, checkout)
 
-    def _check_fast_forward(self, base: Release, commit: str) -> None:
+    async def _check_fast_forward(self, context: Context, base: Release, commit: str) -> None:
         if self._query("merge-base", base.commit, commit) != base.commit:
+            author = format_actor(base.by, await context.fetch_node_names(), base.account)
             error = FailedPrecondition(
                 f"the push is not a fast-forward: it lacks commit {base.commit[:12]} of release {base.number} "
-                f"({base.state}), which {base.by} deployed"
+                f"({base.state}), which {author} deployed"
             )
             is_shallow = self._query("rev-parse", "--is-shallow-repository") == "true"
             remedy = "run `git fetch --unshallow`" if is_shallow else "merge that commit from your shared repository"

@@ -32,6 +32,7 @@ from swarmbus.operations.context import Context
 from swarmbus.releases.core.rollout.events import SettingsTarget
 from swarmbus.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
 from swarmbus.releases.core.rollout.limits import SEARCHED_LINES, get_deadline
+from swarmbus.releases.core.rollout.rollback import may_roll_back
 from swarmbus.releases.workflows.rollout.checks_part import ReleaseChecksPart
 from swarmbus.releases.workflows.stack.versions import format_short_image
 
@@ -101,7 +102,7 @@ async def _describe_task_failure(
 
 
 def _will_roll_back(plan: ReleasePlan, name: str) -> bool:
-    return plan.rolls_back and any(step.name == name and step.old is not None for step in plan.steps)
+    return any(step.name == name and step.old is not None and may_roll_back(plan, step) for step in plan.steps)
 
 
 async def _find_released_task(context: Context, service: Service, task_id: TaskId, plan: ReleasePlan) -> TaskId:
