@@ -20,7 +20,7 @@ PreviousRequest = msgspec.defstruct("StartReleaseRequest", [("plan", PreviousPla
 
 
 def test_release_starts_with_every_field_that_leader_knows() -> None:
-    async def create(_, request):
+    async def create(_, request, _request_id):
         decode_strict(PreviousRequest, encode(request))
         return SimpleNamespace(release=request.plan)
 
@@ -31,7 +31,7 @@ def test_release_starts_with_every_field_that_leader_knows() -> None:
 def test_invalid_plan_is_not_sent_again() -> None:
     requests = []
 
-    async def reject(_, request):
+    async def reject(_, request, _request_id):
         requests.append(request)
         raise InvalidArgument.at("StartReleaseRequest.plan.backups", "is too large")
 
