@@ -434,7 +434,9 @@ def test_deploy_does_not_overwrite_changes_made_after_plan(served: ControlServer
     args = ["-d", "-c", str(file), "app"]
     assert main(["stack", "deploy", *args]) == 0
     file.write_text(STACK.replace("command: run, deploy", "command: other, deploy"))
-    served.before["control.list_networks"] = lambda: scale_concurrently(served)
+    # The first plan only checks the stack. The second one is applied.
+    after_second_snapshot = {"control.list_networks": lambda: scale_concurrently(served)}
+    served.before["control.check_deployment"] = lambda: served.before.update(after_second_snapshot)
     assert main(["stack", "deploy", *args]) == CommandExitCode.CONFLICT
     assert "deploy again" in capsys.readouterr().err
     assert main(["stack", "deploy", *args]) == 0
