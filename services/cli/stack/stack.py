@@ -62,6 +62,7 @@ from swarmbus.releases.workflows.deploying.retained_variables import (
     prepare_removal,
     remove_app,
 )
+from swarmbus.releases.workflows.deploying.turns import cancel_preparations
 from swarmbus.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
 from swarmbus.releases.workflows.planning.retained import list_retained_objects
 from swarmbus.releases.workflows.rollout.cleanup import remove_stack_resource
@@ -406,6 +407,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
 
     A preview environment's expiry time is set to now, which makes the cluster remove its volumes too.
     """
+    was_pending = await cancel_preparations(context, stack)
     has_release = await _has_active_release(context, stack)
     services = await list_stack_services(context, stack, with_one_off=True)
     # Treat the stack as a preview environment only if all of its services expire. Otherwise, it was redeployed as a
@@ -421,7 +423,7 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     others = [each for each in others if end is None or each != ("config", expiry_record_name(stack))]
     retained = [each for each in await list_retained_objects(context, stack) if end is None or outlives_stack(each[1])]
     has_record = bool((await fetch_app(context.client, stack)).entries)
-    if not (services or others or retained or has_release or has_record) and end is None:
+    if not (services or others or retained or has_release or has_record or was_pending) and end is None:
         raise NotFound(f"there is no stack {stack!r}")
     if has_record and end is None:  # If the record can't change, fail before anything is removed.
         await store_app_change(context.client, stack, AppChange())

@@ -150,8 +150,7 @@ class OperationController(StoredWorkController[str]):
             result = rules.start_operation(self._state, record, kind.role)
             if result.ops:  # This check comes last, so that a command never runs work on a locked subject itself.
                 self._check_can_run()
-                raft = self._requests.leader.raft
-                if scope.is_deployment and raft is not None and any(member.is_outdated for member in raft.members):
+                if scope.is_deployment and self._requests.has_outdated_manager:
                     raise errors.Unimplemented("a manager has a version that can't prepare a release")
             return result
 
@@ -205,7 +204,9 @@ class OperationController(StoredWorkController[str]):
                 timer.reschedule(asyncio.get_running_loop().time() + remaining_s)
         # Requests that were in flight together can both be stored. The one that was stored later then waits.
         active.sort(key=lambda each: (each.id not in running, self._state.resources[each.id].meta.created_at))
-        return [each.id for at, each in enumerate(active) if not any(each.scope.overlaps(x.scope) for x in active[:at])]
+        return [
+            each.id for at, each in enumerate(active) if not any(each.scope.waits_for(x.scope) for x in active[:at])
+        ]
 
     def _get_record(self, operation_id: ResourceId) -> OperationRecord:
         return rules.find_own_record(self._state, operation_id, None)

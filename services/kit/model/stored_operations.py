@@ -68,6 +68,10 @@ class OperationScope(Value, frozen=True, kw_only=True):
     def overlaps(self, other: OperationScope) -> bool:
         return not {each.lower() for each in self.subjects}.isdisjoint(map(str.lower, other.subjects))
 
+    def waits_for(self, earlier: OperationScope) -> bool:
+        """Two deployments of a stack could create the same objects."""
+        return self.overlaps(earlier) or (self.is_deployment and earlier.is_deployment and self.stack == earlier.stack)
+
 
 class StoredError(Value, frozen=True, kw_only=True):
     """A stored ``SwarmError``."""

@@ -243,6 +243,7 @@ def test_image_lookups_of_one_user_leave_capacity_for_admins() -> None:
         cluster.write(build_update_op(replace(node, role=Role.MANAGER, description=engine)))
         agents: Any = SimpleNamespace(
             get_connected_nodes=lambda: set(cluster.state.nodes),
+            images=SimpleNamespace(index=SimpleNamespace(locate=str)),
             send_request=lambda _, query: sent.append(query.image),
         )
         ids: Any = SimpleNamespace(new=lambda _: str(len(sent)))

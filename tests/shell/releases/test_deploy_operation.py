@@ -17,16 +17,19 @@ from swarmbus.client.releases import Releases
 from swarmbus.dispatcher.core.control.stored_operations import list_records
 from swarmbus.dispatcher.shell.routing import RoutingTablePublisher
 from swarmbus.features.databases.workflows import lifecycle, management, runtimes
-from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.stored_operations import OperationScope, OperationState, encode_value
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.tables import Table
+from swarmbus.kit.state.transaction import build_remove_op
 from swarmbus.operations.stored.submission import follow_operation
+from swarmbus.releases.workflows.deploying import turns
 from swarmbus.releases.workflows.deploying.operation import PackedDeployment
 from swarmbus.releases.workflows.rollback.rollback_target import deploy_sources
 from tests.shell.releases.test_releases import Blog, acting_as, render, run
+from tests.shell.releases.test_retained_objects import run_command
 from tests.shell.releases.test_turns import SUCCEEDED, create_deployment, read_objects, render_with_objects
 from tests.support.components.dispatching import wait_for_leader
 from tests.support.simulated.convergence import a_node
@@ -233,5 +236,76 @@ def test_command_prepares_stack_that_is_too_large_for_an_operation(run):
         content = random.Random(1).randbytes(150_000).hex()
         await blog.deploy(render({"configs": {"page": {"content": content}}}, web={"image": "v1", "configs": ["page"]}))
         assert (await blog.outcomes(), list_records(blog.state)) == ([SUCCEEDED], [])
+
+    run(test)
+
+
+async def leave_pending(blog: Blog, content):
+    """Submit a deployment while the runner is down, and interrupt its command."""
+    blog.runner.can_start.clear()
+    await eventually(lambda: blog.runner._bus)
+    blog.runner.kill()
+    _, deploying = start_deployment(blog, content)
+    await eventually(lambda: count_pending(blog))
+    deploying.cancel()
+
+
+def count_pending(blog: Blog):
+    return sum(record.operation.state is OperationState.RUNNING for record in list_records(blog.state))
+
+
+@pytest.mark.parametrize(("command", "images"), [("rm", {}), ("rollback", {"web": "v2"})])
+def test_removal_or_rollback_cancels_pending_deployment(run, command, images):
+    async def test(blog: Blog):
+        for version in "v1", "v2":
+            await blog.deploy(render(web=version), stable_s=0)
+        await leave_pending(blog, render(web="v3"))
+        running = asyncio.create_task(run_command(blog, "stack", command, "blog"))
+        await asyncio.wait([running], timeout=3)
+        blog.runner.can_start.set()
+        assert (await running)[0] == 0
+        await eventually(lambda: not count_pending(blog))
+        assert (blog.images(), len(await blog.outcomes())) == (images, 2)
+
+    run(test)
+
+
+def test_pending_deployment_of_removed_user_blocks_nothing(run):
+    async def test(blog: Blog):
+        with acting_as("ana"):
+            await leave_pending(blog, render(web="v1"))
+        blog.swarm.write(build_remove_op(blog.state.resources["ana"]))
+        blog.runner.can_start.set()
+        await blog.deploy(render(web="v2"), stable_s=0, timeout_s=120)
+        assert not any(record.arguments for record in list_records(blog.state))
+
+    run(test)
+
+
+def test_simultaneous_deployments_create_their_objects_once_and_end_with_later_one(run, monkeypatch):
+    monkeypatch.setattr(turns, "_find_preparation", AsyncMock(return_value=None))  # Both are past their builds.
+
+    async def test(blog: Blog):
+        contents = [
+            render({"secrets": {"t": {"content": "1"}}}, web={"image": x, "secrets": ["t"]}) for x in ("v1", "v2")
+        ]
+        await leave_pending(blog, contents[0])
+        _, later = start_deployment(blog, contents[1])
+        await eventually(lambda: count_pending(blog) == 2)
+        blog.runner.can_start.set()
+        await later
+        assert blog.images() == {"web": "v2"}
+
+    run(test)
+
+
+def test_timeout_cancels_deployment_that_runner_does_not_start(run):
+    async def test(blog: Blog):
+        blog.runner.can_start.clear()
+        await eventually(lambda: blog.runner._bus)
+        blog.runner.kill()
+        with pytest.raises(DeadlineExceeded, match="nothing was changed"):
+            await asyncio.wait_for(blog.deploy(render(web="v1"), timeout_s=1), 30)
+        assert not count_pending(blog)
 
     run(test)

@@ -25,7 +25,6 @@ from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
 from swarmbus.kit.messages.control import VERSION, WHOAMI, CallerInfo, VersionReply
 from swarmbus.kit.messages.host_usage import NodeUsage
-from swarmbus.kit.messages.idempotency import Identity
 from swarmbus.kit.messages.releases import LIST_RELEASES, ReleaseList
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.messages.stored_operations import LIST_OPERATIONS, OperationList
@@ -63,9 +62,7 @@ class _Store:
     def __init__(self, swarm: MemorySwarm) -> None:
         self._swarm = swarm
 
-    async def propose(
-        self, ops: Iterable[Op], *, raise_conflict: bool, actor: str, cause: str, identity: Identity | None
-    ) -> TxResult:
+    async def propose(self, ops: Iterable[Op], **_: object) -> TxResult:
         result = self._swarm.write(*ops)
         self._swarm.settle()
         return result

@@ -58,8 +58,8 @@ def test_importing_client_does_not_import_workflows() -> None:
 def test_star_import_provides_only_names_of_registered_features() -> None:
     code = "import swarmbus.kit.features as f; f.FEATURES = ('volume_moves',); from swarmbus import *; print(*dir())"
     names = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
-    assert {"Client", "SocketUnavailable", "ProgressEvent", "move_volume"} <= names
-    assert names.isdisjoint({"deploy_stack", "create_database"})
+    assert {"Client", "SocketUnavailable", "ProgressEvent", "deploy_stack", "move_volume"} <= names
+    assert names.isdisjoint({"deploy_directory", "create_database"})
 
 
 def test_every_public_name_is_documented() -> None:

@@ -260,7 +260,7 @@ def pause(record: OperationRecord, now: float) -> OperationRecord:
     """Return the record of an operation whose user has no access. At its deadline, it releases its subjects."""
     error = errors.FailedPrecondition(f"the user of the {record.operation.scope.title} no longer has access")
     error.add_note("`swarmctl why` shows how to continue")
-    if now >= record.operation.deadline:
+    if now >= record.operation.deadline or record.operation.scope.is_deployment:  # That has nothing to undo.
         return abandon(record, error, now)
     return with_outcome(record, obstacle=StoredError.from_error(error))
 

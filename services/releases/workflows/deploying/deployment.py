@@ -60,7 +60,13 @@ from swarmbus.releases.workflows.deploying.preparation import (
     with_steps,
 )
 from swarmbus.releases.workflows.deploying.repeated_notices import hash_notice, select_new_notices
-from swarmbus.releases.workflows.deploying.turns import NOT_CHANGED, TURNS_MAX, may_plan_again, wait_for_turn
+from swarmbus.releases.workflows.deploying.turns import (
+    NOT_CHANGED,
+    TURNS_MAX,
+    may_plan_again,
+    wait_for_runner,
+    wait_for_turn,
+)
 from swarmbus.releases.workflows.planning import apply
 from swarmbus.releases.workflows.planning.access import hash_inputs
 from swarmbus.releases.workflows.planning.build import (
@@ -367,11 +373,12 @@ class Deployment:
             operation = await submit_operation(context, DEPLOYMENT, packed, request_id)
         except (ResourceExhausted, UnicodeError) as error:  # The name of a local file can be invalid UTF-8.
             raise Unimplemented(str(error)) from None
-        context.output.on_interrupt = NOT_CHANGED  # This applies again if the operation fails.
-        on_interrupt = (
+        on_interrupt = context.output.on_interrupt = (
             f"stopped waiting; the cluster continues the deployment of {stack}. Run {operation.format_command('wait')}"
             f", and then {history}, to see its outcome"
         )
+        await wait_for_runner(context, operation, self.options.timeout_s)
+        context.output.on_interrupt = NOT_CHANGED  # This applies again if the operation fails.
         return msgspec.msgpack.decode(await follow_operation(context, operation, on_interrupt), type=DeploymentProgress)
 
     async def check_is_current(self, stack: str) -> None:

@@ -75,9 +75,10 @@ class UploadedStack(StackFile, frozen=True, kw_only=True, omit_defaults=True):
 
     @classmethod
     def from_file(cls, file: StackFile) -> UploadedStack:
-        """The release has the sources and the volumes' settings."""
+        """The release has the sources' text and the volumes' settings."""
         volumes = tuple(replace(volume, settings={}) for volume in file.volumes)
-        return cls(**asdict(replace(file, builds=None, sources=(), volumes=volumes)))
+        sources = tuple((name, "") for name, _ in file.sources)
+        return cls(**asdict(replace(file, builds=None, sources=sources, volumes=volumes)))
 
     def to_file(self) -> StackFile:
         return replace(StackFile(**asdict(self)), builds={})
@@ -150,7 +151,7 @@ async def _prepare_release(
     await check_is_current(context, release.stack, release.follows)
     options = DeployOptions(prune=request.prunes, drops_settings=release.drops_protections)
     file, planner = await create_planner(context, request.file.to_file(), options, request.expiry)
-    if earlier is None and request.previewed_specs is not None:
+    if request.previewed_specs is not None:
         _check_unchanged(request.previewed_specs, hash_specs(planner.snapshot.service_specs))
     plan = await planner.build_plan(file)
     await check_app_files(context, plan.steps, may_drop=options.drops_settings)

@@ -14,20 +14,31 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Final
 
-from swarmbus.kit.errors import DeadlineExceeded, InvalidArgument, PermissionDenied, SwarmError, Unimplemented
+from swarmbus.kit.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    SwarmError,
+    Unimplemented,
+)
 from swarmbus.kit.model.releases.records import Release, ReleaseState, get_latest_number
 from swarmbus.kit.model.releases.remedies import suggest_rollback
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID
 from swarmbus.kit.model.stored_operations import OperationState, StoredOperation
 from swarmbus.operations.context import Context
+from swarmbus.operations.stored.submission import retry_while_following
 
 NOT_CHANGED: Final = "interrupted: no service was changed"
 TURNS_MAX: Final = 100
 POLL_S: Final = 0.5
 _POLLS_PER_SAFE_MODE_CHECK: Final = 20
+_RUNNER_START_S: Final = 10.0
 
 
 def find_blocking_release(history: Sequence[Release], *, is_deployment: bool) -> Release | None:
@@ -64,10 +75,12 @@ async def wait_for_turn(context: Context, stack: str, timeout_s: float | None, *
             name, text = f"release {blocking.number} of {stack}", _describe_wait(blocking, history)
         elif preparing is not None:
             name = f"the {preparing.scope.title}"
-            text = f"waiting for {name}; to cancel it, run {preparing.format_command('cancel')}"
+            text = _describe_preparation(preparing)
         else:
             return get_latest_number(history)
         if next(polls) % _POLLS_PER_SAFE_MODE_CHECK == 0 and await _is_in_safe_mode(context):
+            if is_deployment:  # A pending one would otherwise replace this deployment when safe mode ends.
+                await cancel_preparations(context, stack)
             return get_latest_number(history)
         if name != announced:
             announced = name
@@ -89,6 +102,52 @@ async def _find_preparation(context: Context, stack: str) -> StoredOperation | N
             if scope.is_deployment and scope.stack == stack and operation.state is OperationState.RUNNING:
                 return operation
     return None
+
+
+async def cancel_preparations(context: Context, stack: str) -> bool:
+    """Keep a stack's pending deployments from starting their releases, and return whether there were any.
+
+    Raises FailedPrecondition if one belongs to another operator, or to an admin.
+    """
+    is_canceled = False
+    while (operation := await _find_preparation(context, stack)) and operation.can_be_undone:
+        try:
+            await context.client.operations.cancel(operation.id)
+        except FailedPrecondition:  # Its release has just started.
+            break
+        except NotFound, PermissionDenied:
+            raise FailedPrecondition(
+                f"another user is deploying {stack}, so nothing was changed",
+                hint="try again when `swarmctl operation ls` no longer lists that deployment",
+            ) from None
+        context.output.print_to_stderr(f"canceled the {operation.scope.title}")
+        is_canceled = True
+    return is_canceled
+
+
+async def wait_for_runner(context: Context, operation: StoredOperation, timeout_s: float | None) -> None:
+    """Return once the runner works on a deployment. After the timeout, cancel it, and raise DeadlineExceeded."""
+    client, started_at, is_announced = context.client, context.clock.monotonic(), False
+    hint = f"the {operation.scope.title} continues in the cluster: follow it with {operation.format_command('wait')}"
+    while True:
+        reply = await retry_while_following(partial(client.operations.follow, operation.id), hint)
+        if reply.lines or reply.operation.step or not reply.operation.can_be_undone:
+            return
+        waited_s = context.clock.monotonic() - started_at
+        if timeout_s is not None and waited_s >= max(timeout_s, _RUNNER_START_S):
+            await client.operations.cancel(operation.id)
+            context.output.on_interrupt = ""
+            raise DeadlineExceeded(
+                f"the leader has not started the {operation.scope.title}, so nothing was changed",
+                hint="`swarmctl why` shows the cluster's problems",
+            )
+        if waited_s >= _RUNNER_START_S and not is_announced:
+            is_announced = True
+            context.output.print_to_stderr(_describe_preparation(operation))
+
+
+def _describe_preparation(operation: StoredOperation) -> str:
+    return f"waiting for the {operation.scope.title}; to cancel it, run {operation.format_command('cancel')}"
 
 
 def _describe_wait(blocking: Release, history: Sequence[Release]) -> str:

@@ -39,6 +39,7 @@ from swarmbus.releases.core.port_changes import list_port_conflicts
 from swarmbus.releases.core.rollout.rollback import may_have_converted_data
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.deploying.preparation import to_release_steps
+from swarmbus.releases.workflows.deploying.turns import cancel_preparations
 from swarmbus.releases.workflows.planning.admission import admit_plan
 from swarmbus.releases.workflows.planning.dropped_settings import check_dropped_settings
 from swarmbus.releases.workflows.planning.handovers import fetch_volume_notices
@@ -62,6 +63,9 @@ async def roll_back_stack(
     context = deployment.context
     context.output.on_interrupt = "interrupted: no service was changed"
     await deployment.check_is_current(stack)
+    if not (to or is_dry_run) and await cancel_preparations(context, stack):
+        reason = "the last deployment had not started its release"
+        return _skip(deployment, stack, reason, _format_repeat_hint(stack, is_app=is_app))
     services = await list_stack_services(context, stack, with_retained=True)
     existing = [each for each in services if not is_retained(each.spec.annotations)]
     history = await context.client.releases.list(stack)
