@@ -35,14 +35,22 @@ from swarmbus.kit.model.extensions import APPS_KIND
 from swarmbus.kit.model.objects import Config, Meta
 from swarmbus.kit.model.previous_release.nodes import build_outdated_manager_error
 from swarmbus.kit.model.quotas import Quota, QuotaLimits
-from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseState
+from swarmbus.kit.model.releases.records import (
+    ReleasePlan,
+    ReleaseState,
+    decode_releases,
+    encode_release,
+    get_release_stack,
+    pack_plan,
+)
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import get_app_variables
 from swarmbus.kit.state.tables import with_meta
-from swarmbus.kit.state.transaction import build_remove_op, create
+from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from swarmbus.migrations.app_records import import_app
 from swarmbus.migrations.steps import upgrade_objects
 from swarmbus.operations.apps import fetch_app, fetch_apps, store_app_change
@@ -319,5 +327,20 @@ def test_small_change_is_released_beside_large_variables(run: Any) -> None:
         release = await blog.client.releases.start(plan)
         recorded = (await blog.client.releases.get("blog", release.number)).plan
         assert recorded.previous_app.environment.keys() == {"V0"}
+
+    run(test)
+
+
+def test_directory_from_migration_is_no_new_version(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await deploy(blog, process("v1", 0))
+        (resource,) = filter(get_release_stack, blog.state.resources.values())
+        (record,) = decode_releases([resource])
+        plan = record.unpack_plan()
+        steps = tuple(replace(step, spec=replace_container(step.spec, labels={})) for step in plan.steps)
+        old = encode_release(replace(record, packed_plan=pack_plan(replace(plan, steps=steps))))
+        blog.swarm.write(build_update_op(replace(resource, spec=old.spec)))
+        await deploy(blog, process("v2", 0))
+        assert len(await blog.outcomes()) == 2
 
     run(test)

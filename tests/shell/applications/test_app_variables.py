@@ -140,7 +140,9 @@ def test_env_set_warns_without_values_when_env_file_looks_interpolated(
     assert "hunter" not in error
 
 
-@pytest.mark.parametrize("arguments", [(), ("A B=1",), ("=1",), ("NOT_SET_HERE",), ("A=1", "A=2"), ("A=\udcff",)])
+@pytest.mark.parametrize(
+    "arguments", [(), ("A B=1",), ("=1",), ("NOT_SET_HERE",), ("A=1", "A=2"), ("A=\udcff",), ("A=(withheld)",)]
+)
 def test_env_set_rejects_invalid_variables(server: ControlServer, arguments: tuple[str, ...]) -> None:
     assert env("set", *arguments) == 2
     assert not server.state.resources

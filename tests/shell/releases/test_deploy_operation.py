@@ -28,6 +28,7 @@ from swarmbus.operations.stored.submission import follow_operation
 from swarmbus.releases.workflows.deploying import turns
 from swarmbus.releases.workflows.deploying.operation import PackedDeployment
 from swarmbus.releases.workflows.rollback.rollback_target import deploy_sources
+from tests.shell.applications.test_app_releases import deploy, process, read_web, set_mode
 from tests.shell.releases.test_releases import Blog, acting_as, render, run
 from tests.shell.releases.test_retained_objects import run_command
 from tests.shell.releases.test_turns import SUCCEEDED, create_deployment, read_objects, render_with_objects
@@ -307,5 +308,18 @@ def test_timeout_cancels_deployment_that_runner_does_not_start(run):
         with pytest.raises(DeadlineExceeded, match="nothing was changed"):
             await asyncio.wait_for(blog.deploy(render(web="v1"), timeout_s=1), 30)
         assert not count_pending(blog)
+
+    run(test)
+
+
+def test_change_of_variables_waits_for_pending_deployment(run):
+    async def test(blog: Blog):
+        await deploy(blog, process("v1"))
+        await leave_pending(blog, render(web=process("v2")))
+        changing = asyncio.create_task(set_mode(blog, "a"))
+        await asyncio.wait([changing], timeout=3)
+        blog.runner.can_start.set()
+        await changing
+        assert await read_web(blog) == ("v2", "a", 1)
 
     run(test)

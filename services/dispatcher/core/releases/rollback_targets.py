@@ -41,6 +41,7 @@ from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import without_app_variables
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, get_permitted_completion, is_migration
@@ -148,10 +149,14 @@ def _find_unrecorded(state: StoreState, services: Iterable[Service], full: Seque
 
 
 def _runs_same_code(one: ServiceSpec, other: ServiceSpec) -> bool:
-    """Restarts, rotations, attachments, domains, and variables don't count, because they aren't a new version."""
-    tasks = (without_attachments(without_app_variables(without_domains(each))).task for each in (one, other))
-    first, second = (replace(x, force_update=0, container=replace(x.container, secrets=(), configs=())) for x in tasks)
-    return are_task_specs_equivalent(first, second)
+    """Restarts, rotations, attachments, domains, variables, and directories don't count as a new version."""
+    return are_task_specs_equivalent(_select_code(one), _select_code(other))
+
+
+def _select_code(spec: ServiceSpec) -> TaskSpec:
+    task = without_attachments(without_app_variables(without_domains(spec))).task
+    labels = {name: value for name, value in task.container.labels.items() if name != DIRECTORY_LABEL}
+    return replace(task, force_update=0, container=replace(task.container, secrets=(), configs=(), labels=labels))
 
 
 def _is_working(state: StoreState, service: Service, now: float) -> bool:

@@ -12,13 +12,14 @@ from typing import Final
 from swarmbus.features.applications.core.declared_paths import parse_paths
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
 from swarmbus.features.applications.workflows.build_inputs import check_build_inputs
-from swarmbus.kit.errors import Conflict, FailedPrecondition
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.apps.app import App, AppChange
 from swarmbus.kit.model.apps.rendering import render_variables
 from swarmbus.kit.model.apps.validation import check_count, check_entries, check_variable_name
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import ReleaseState, ReleaseStep, find_current_release
 from swarmbus.kit.model.security.app_sharing import names_loopback_server
+from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.storage.app_directories import PATH_VARIABLES, PERSISTENT_PATHS
 from swarmbus.kit.model.workloads.app_variables import (
     DISABLE_FROZEN_LOCKFILE,
@@ -180,6 +181,9 @@ def check_variables(changes: Changes) -> None:
     check_entries(AppChange.of_variables(changes))
     for name, value in changes.items():
         check_variable_name(name)
+        if value == REDACTED_VALUE:
+            hint = "get the values from `swarmctl env ls` as an operator or an admin"
+            raise InvalidArgument.at(name, "has the placeholder that a viewer sees instead of its value", hint=hint)
         if name in PATH_VARIABLES and value is not None:
             parse_paths(name, value.split(","))
 

@@ -108,5 +108,6 @@ def _format_differences(differences: Iterable[FieldDifference]) -> Iterator[str]
         elif each.field.startswith(VERIFY_FIELD_PREFIX):
             others["x-verify"] = None
         elif not each.field.startswith(_INTERNAL_FIELDS):
-            others[next(part for part in each.field.split(".") if part not in _SPEC_SECTIONS).replace("_", " ")] = None
+            setting = next(part for part in each.field.split(".") if part not in _SPEC_SECTIONS)
+            others[setting.removesuffix("_s").replace("_", " ")] = None
     yield from others

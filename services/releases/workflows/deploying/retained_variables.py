@@ -124,11 +124,14 @@ async def _retain_variables(context: Context, app: str, services: Sequence[Servi
         return AppChange(remove=old.attachments, retained_data=tuple(data))
 
     try:
+        attached = (await fetch_app(context.client, app)).attachments
         await update_app(context.client, app, retain)
         stored = await fetch_app(context.client, app)
     except SwarmError as error:
         note(f"warning: the variables of {app} remain: {error}")
         return
+    for request in attached:
+        note(f"detached {request.noun} {request.name}: a new deployment gets it only if you attach it again")
     command = f"swarmctl stack rm {app}"
     if _ELSEWHERE in stored.retained_data and stored.variables:
         command = f"swarmctl env unset {app} {' '.join(stored.environment)}"

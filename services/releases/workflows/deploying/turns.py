@@ -1,6 +1,6 @@
 """Makes the changes to a stack wait their turn, so that each is planned from, and can return to, a verified version.
 
-A deployment also waits for a release that the leader is preparing, because both could create the same objects.
+A release that the leader is preparing counts as in progress, because its command may not be there to plan again.
 
 A command waits until no release is in progress, notes the latest one, and then plans. The leader rejects the plan if
 another release has started since (``ReleasePlan.follows``), and the command waits and plans again.
@@ -66,7 +66,7 @@ async def wait_for_turn(context: Context, stack: str, timeout_s: float | None, *
     polls = count()
     while True:
         try:
-            preparing = await _find_preparation(context, stack) if is_deployment else None
+            preparing = await _find_preparation(context, stack)
             history = await context.client.releases.list(stack)
         except InvalidArgument, PermissionDenied:  # The change itself explains why the user can't have this stack.
             return 0
@@ -79,8 +79,7 @@ async def wait_for_turn(context: Context, stack: str, timeout_s: float | None, *
         else:
             return get_latest_number(history)
         if next(polls) % _POLLS_PER_SAFE_MODE_CHECK == 0 and await _is_in_safe_mode(context):
-            if is_deployment:  # A pending one would otherwise replace this deployment when safe mode ends.
-                await cancel_preparations(context, stack)
+            await cancel_preparations(context, stack)  # One would otherwise undo this change when safe mode ends.
             return get_latest_number(history)
         if name != announced:
             announced = name

@@ -7,6 +7,7 @@ option. A rollback of code keeps an application's settings, scale, and variables
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -63,7 +64,10 @@ async def roll_back_stack(
     context = deployment.context
     context.output.on_interrupt = "interrupted: no service was changed"
     await deployment.check_is_current(stack)
-    if not (to or is_dry_run) and await cancel_preparations(context, stack):
+    if to and not is_dry_run:
+        with suppress(FailedPrecondition):  # Another user's deployment must not delay this, and fails on its own.
+            await cancel_preparations(context, stack)
+    elif not is_dry_run and await cancel_preparations(context, stack):
         reason = "the last deployment had not started its release"
         return _skip(deployment, stack, reason, _format_repeat_hint(stack, is_app=is_app))
     services = await list_stack_services(context, stack, with_retained=True)
