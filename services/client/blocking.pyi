@@ -29,7 +29,7 @@ from swarmbus.kit.messages import (
 )
 from swarmbus.kit.messages import rebalance as moves
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
-from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OpenExec, OutputChunk
+from swarmbus.kit.messages.exec import Act, ExecOutput, ExecSource, Measured, OutputChunk
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.messages.images import RegistryImage, StackStore
 from swarmbus.kit.messages.issues import Issue
@@ -131,7 +131,7 @@ class BlockingExecSession:
 
 class BlockingExec:
     def open(
-        self, task_id: TaskId, act: Act, *, source: OpenExec | None = None
+        self, task_id: TaskId, act: Act, *, source: ExecSource | None = None
     ) -> AbstractContextManager[BlockingExecSession]: ...
     def run(self, task_id: TaskId, argv: Sequence[str], data: bytes = b"") -> tuple[int | None, bytes, bytes]: ...
     def stats(self, task_id: TaskId, interval_s: float = 0.0) -> Iterator[Measured]: ...

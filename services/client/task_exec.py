@@ -15,7 +15,7 @@ from contextlib import aclosing, asynccontextmanager
 from swarmbus.client.connection import RUNS_ON_LEADER, ControlConnection
 from swarmbus.kit.errors import FailedPrecondition, NotFound, ResourceExhausted, SwarmError
 from swarmbus.kit.messages import exec as messages
-from swarmbus.kit.messages.exec import Act, ExecOutput, Measured, OpenExec, OutputChunk, TerminalSize
+from swarmbus.kit.messages.exec import Act, ExecOutput, ExecSource, Measured, OpenExec, OutputChunk, TerminalSize
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.runtime.tasks import TaskOwner
 
@@ -141,7 +141,7 @@ class Exec:
         self._connection = connection
 
     @asynccontextmanager
-    async def open(self, task_id: TaskId, act: Act, *, source: OpenExec | None = None) -> AsyncIterator[ExecSession]:
+    async def open(self, task_id: TaskId, act: Act, *, source: ExecSource | None = None) -> AsyncIterator[ExecSession]:
         """Open an exec session, which closes when the context exits. Raises NotFound or FailedPrecondition.
 
         ``source`` is a command in a task on the same node. The node pipes your input through it.

@@ -81,13 +81,28 @@ class Measure(Value, frozen=True, kw_only=True, tag="measure"):
 Act = RunCommand | Attach | ReadFiles | WriteFiles | ForwardPort | Measure
 
 
+class ExecSource(Value, frozen=True, kw_only=True):
+    """A command on the session's node that receives the user's input, and whose output becomes the session's input."""
+
+    task_id: TaskId
+    act: Act
+
+    @classmethod
+    def of(cls, request: OpenExec) -> ExecSource:
+        return cls(task_id=request.task_id, act=request.act)
+
+    @property
+    def request(self) -> OpenExec:
+        """The request that would run the command on its own, and so needs the same permission."""
+        return OpenExec(task_id=self.task_id, act=self.act)
+
+
 class OpenExec(Value, frozen=True, kw_only=True):
     """A user's request to open an exec session in a task."""
 
     task_id: TaskId
     act: Act
-    source: OpenExec | None = None
-    """A command on the same node that receives the user's input. Its output becomes the input of ``act``."""
+    source: ExecSource | None = None
 
 
 class ExecRequest(Value, frozen=True, kw_only=True):
@@ -98,7 +113,7 @@ class ExecRequest(Value, frozen=True, kw_only=True):
     act: Act
     closed: bool = False
     """Whether the user has disconnected, so that the agent must close the exec session."""
-    source: OpenExec | None = None
+    source: ExecSource | None = None
 
 
 class TerminalSize(Value, frozen=True, kw_only=True):

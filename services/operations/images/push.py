@@ -44,7 +44,7 @@ from swarmbus.kit.errors import (
     Unavailable,
 )
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, OpenExec, RunCommand
+from swarmbus.kit.messages.exec import CHUNK_BYTES_MAX, ExecSource, OpenExec, RunCommand
 from swarmbus.kit.messages.images import RegistryImage, StoreTask
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_task_serving
@@ -518,7 +518,7 @@ async def _upload_via_exec(
         else:
             request = "\n".join((source.image_id, *held)).encode()
             if task.node_id == source.node_id:
-                piped = source.export
+                piped = ExecSource.of(source.export)
                 chunks = iter((request,))
             else:
                 chunks = await stack.enter_async_context(aclosing(_relay_image(context, source, request)))

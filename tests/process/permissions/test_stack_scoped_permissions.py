@@ -59,9 +59,11 @@ from swarmbus.kit.messages import (
 )
 from swarmbus.kit.messages import exec as commands
 from swarmbus.kit.messages import stored_operations as operations
+from swarmbus.kit.messages.apps import LIST_APPS, UPDATE_APP, ListAppsRequest, UpdateAppRequest
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT, CheckDeploymentRequest
 from swarmbus.kit.messages.method import Call, Empty
 from swarmbus.kit.messages.registry import BY_NAME
+from swarmbus.kit.model.apps.app import AppChange
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.objects import Object
@@ -431,6 +433,8 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
         for stack in ("site", "prod")
         for ref in outside.refs("service")
     ],
+    LIST_APPS.name: lambda _: [ListAppsRequest(name=each) for each in ("", "prod")],
+    UPDATE_APP.name: lambda _: [UpdateAppRequest(stack="prod", change=AppChange.of_variables({"A": "1"}))],
     releases.LIST_RELEASES.name: lambda _: [releases.ListReleasesRequest(stack=each) for each in ("site", "prod")],
     releases.GET_RELEASE.name: lambda _: [releases.ReleaseRequest(stack="prod", number=1)],
     releases.FOLLOW_RELEASE.name: lambda _: [releases.FollowReleaseRequest(stack="prod", number=1)],

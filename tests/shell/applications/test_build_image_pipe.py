@@ -21,7 +21,7 @@ from swarmbus.features.applications.builders.app_image import PackedApplication,
 from swarmbus.features.applications.cluster_builds.image_pipe import pipe_image
 from swarmbus.features.applications.cluster_builds.messages import ImageTransfer, StoredImage
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.kit.messages.exec import ExecInput, ExecOutput, OpenExec, OutputChunk
+from swarmbus.kit.messages.exec import ExecInput, ExecOutput, ExecSource, OpenExec, OutputChunk
 from swarmbus.kit.messages.images import StackStore, StoreTask
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.context import CallbackReporter, Context
@@ -63,7 +63,7 @@ class Tasks:
         async with aclosing(self._run(request.task_id, request.act, request.source)) as outputs:
             yield outputs
 
-    async def _run(self, task: str, act: Any, source: OpenExec | None) -> AsyncIterator[ExecOutput]:
+    async def _run(self, task: str, act: Any, source: ExecSource | None) -> AsyncIterator[ExecOutput]:
         self._inputs[task], data, code = asyncio.Queue(), b"", 0
         yield ExecOutput(conversation_id=task)
         while act.input and not (item := await self._inputs[task].get()).ended:

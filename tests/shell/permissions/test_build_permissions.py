@@ -17,7 +17,7 @@ from swarmbus.features.applications.cluster_builds.dockerfile.permission import 
 from swarmbus.features.applications.cluster_builds.jobs import BUILD
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.messages import control
-from swarmbus.kit.messages.exec import Attach, ForwardPort, OpenExec, ReadFiles, RunCommand, WriteFiles
+from swarmbus.kit.messages.exec import Attach, ExecSource, ForwardPort, OpenExec, ReadFiles, RunCommand, WriteFiles
 from swarmbus.kit.messages.extensions import CREATE_RESOURCE, CreateResourceRequest
 from swarmbus.kit.messages.host_usage import HostUsage, NodeUsage
 from swarmbus.kit.model.objects import NodeStatus, Object, Resource, Secret, Service
@@ -204,8 +204,8 @@ def test_piped_command_needs_same_permission_as_direct_one() -> None:
     state = build_state(*list_objects(builds.state))
     own = OpenExec(task_id=builds.service.id, act=PROGRAM)
     other = replace(own, act=replace(PROGRAM, argv=("sh",)))
-    assert authorize_exec_session(state, "uid:ada", replace(own, source=own)).source == own
-    for request in (replace(own, source=other), replace(other, source=own)):
+    assert authorize_exec_session(state, "uid:ada", replace(own, source=ExecSource.of(own))).source.request == own
+    for request in (replace(own, source=ExecSource.of(other)), replace(other, source=ExecSource.of(own))):
         with pytest.raises(PermissionDenied):
             authorize_exec_session(state, "uid:ada", request)
 

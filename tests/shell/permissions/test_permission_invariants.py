@@ -23,7 +23,7 @@ from swarmbus.features.applications.core.follow_messages import RETRY_BRANCH
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import control, sign_ins
-from swarmbus.kit.messages.exec import OPEN, OpenExec, ReadFiles, RunCommand
+from swarmbus.kit.messages.exec import OPEN, ExecSource, ReadFiles, RunCommand
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.messages.releases import REPORT_REJECTION, SAVE_BUILD, START_RELEASE
 from swarmbus.kit.messages.stored_operations import CANCEL_OPERATION, START_OPERATION
@@ -176,7 +176,7 @@ def generate_requests(method: Any, name: str, objects: Sequence[Object]) -> Iter
         "revision": [None],
         "source": [
             None,
-            *(OpenExec(task_id=other, act=RunCommand(argv=("sh",))) for other in ("shop_web", "site_sso")),
+            *(ExecSource(task_id=other, act=RunCommand(argv=("sh",))) for other in ("shop_web", "site_sso")),
         ],
         "data": [PASSWORDS + b"\n"],
         "act": [RunCommand(argv=("sh",)), ReadFiles(path="/")],

@@ -268,7 +268,7 @@ def test_volume_restore_cancels_abandoned_move_of_same_volume(
 def test_restore_whose_job_disappears_claims_cancellation_only_if_pin_is_unchanged(
     served: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch, is_pinned: bool | None, text: str
 ) -> None:
-    async def remove_job(context, key, request, job):
+    async def remove_job(context, request, job):
         await context.client.services.remove(job.id)
         if is_pinned is not None:
             add(served, "alpha", "copy", pinned=is_pinned)
@@ -281,7 +281,7 @@ def test_restore_whose_job_disappears_claims_cancellation_only_if_pin_is_unchang
 def test_canceled_restore_names_host_that_has_joined_restored_cluster(
     served: ServedSocket, capsys: Text, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def join_host(context, key, request, job):
+    async def join_host(context, request, job):
         add(served, "beta", "copy")
         await context.client.services.remove(job.id)
         raise FailedPrecondition("the job is gone")

@@ -20,6 +20,7 @@ from swarmbus.kit.messages.exec import (
     Attach,
     ExecInput,
     ExecOutput,
+    ExecSource,
     ForwardPort,
     Measure,
     OpenExec,
@@ -74,10 +75,10 @@ def test_exec_pipes_only_commands_on_same_node() -> None:
     swarm.create_service(replicas=2)
     swarm.settle()
     own, other = (OpenExec(task_id=task_id, act=RUN) for task_id in swarm.state.tasks)
-    ExecBroker().check(swarm.state, set(swarm.state.nodes), replace(own, source=own))
+    ExecBroker().check(swarm.state, set(swarm.state.nodes), replace(own, source=ExecSource.of(own)))
     for source in (other, replace(own, act=Attach(input=True))):
         with pytest.raises(InvalidArgument, match="source"):
-            ExecBroker().check(swarm.state, set(swarm.state.nodes), replace(own, source=source))
+            ExecBroker().check(swarm.state, set(swarm.state.nodes), replace(own, source=ExecSource.of(source)))
 
 
 @pytest.mark.parametrize("act", [RunCommand(argv=()), ReadFiles(path=""), WriteFiles(path="")])

@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, ResourceExhausted
 from swarmbus.kit.messages import exec as messages
-from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, OpenExec, RunCommand
+from swarmbus.kit.messages.exec import Act, ExecInput, ExecOutput, ExecRequest, ExecSource, OpenExec, RunCommand
 from swarmbus.kit.model.ids import ExecId, NodeId, TaskId
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.previous_release.nodes import is_outdated
@@ -65,13 +65,13 @@ class ExecBroker:
         if (source := request.source) is not None:
             if not all(isinstance(act, RunCommand) and act.input for act in (source.act, request.act)):
                 raise InvalidArgument.at("source", "must connect two commands that have input")
-            if self.check(view, connected, source).node_id != task.node_id:
+            if self.check(view, connected, source.request).node_id != task.node_id:
                 raise InvalidArgument.at("source.task_id", f"must be on the node of task {task.id}", source.task_id)
             if is_outdated(view.nodes[task.node_id]):
                 raise FailedPrecondition(f"cannot connect commands on node {task.node_id}, which runs version 0.5.0")
         return task
 
-    def start(self, exec_id: ExecId, task: Task, act: Act, user: User, source: OpenExec | None = None) -> ExecRequest:
+    def start(self, exec_id: ExecId, task: Task, act: Act, user: User, source: ExecSource | None = None) -> ExecRequest:
         """Start an exec session in a task that ``check`` returned, and return the request for its node."""
         assert task.node_id is not None, "check() verified that the task has a node"
         self._sessions[exec_id] = _ExecSession(node=task.node_id, task=task.id, act=act, user=user)

@@ -39,7 +39,7 @@ from swarmbus.dispatcher.core.permissions.volume_owners import list_foreign_volu
 from swarmbus.kit.errors import InvalidArgument, NotFound, PermissionDenied, Problem, reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import CreateServiceRequest, RemoveServiceRequest, UpdateServiceRequest
-from swarmbus.kit.messages.exec import Measure, OpenExec, is_store_command
+from swarmbus.kit.messages.exec import ExecSource, Measure, OpenExec, is_store_command
 from swarmbus.kit.messages.networks import CreateNetworkRequest
 from swarmbus.kit.messages.secrets_configs import UpdateSecretRequest
 from swarmbus.kit.model.ids import NetworkId, ServiceId
@@ -494,7 +494,7 @@ class PermissionCheck:
 def authorize_exec_session(state: StoreState, addr: str, request: OpenExec) -> OpenExec:
     """Return the exec request to run for ``Caller.addr``. A feature's rule for its own tasks has precedence."""
     if request.source is not None:
-        source = authorize_exec_session(state, addr, replace(request.source, source=None))
+        source = ExecSource.of(authorize_exec_session(state, addr, request.source.request))
         return replace(authorize_exec_session(state, addr, replace(request, source=None)), source=source)
     task, user = state.tasks.get(request.task_id), find_named_user(state, addr)
     version = None if task is None else get_task_spec(state, task)

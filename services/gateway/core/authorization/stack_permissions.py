@@ -51,7 +51,7 @@ from swarmbus.kit.messages import (
 )
 from swarmbus.kit.messages.exec import INPUT as EXEC_INPUT
 from swarmbus.kit.messages.exec import OPEN as EXEC
-from swarmbus.kit.messages.exec import OpenExec, is_store_command
+from swarmbus.kit.messages.exec import ExecSource, OpenExec, is_store_command
 from swarmbus.kit.messages.methods_part import StackAccess, list_feature_methods
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
@@ -299,7 +299,7 @@ def _authorize_remove_task(bounds: StackScope, request: control.RemoveTaskReques
 
 def _authorize_exec(bounds: StackScope, request: OpenExec) -> OpenExec:
     if request.source is not None:
-        request = replace(request, source=_authorize_exec(bounds, replace(request.source, source=None)))
+        request = replace(request, source=ExecSource.of(_authorize_exec(bounds, request.source.request)))
     if is_store_command(request.act):
         return request  # The leader allows this command only in the stack image store, for the user's stacks.
     return replace(request, task_id=_find_own_task(bounds, request.task_id).id)

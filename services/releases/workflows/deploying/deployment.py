@@ -324,7 +324,7 @@ class Deployment:
                 is_app=True,
                 hint_scope=app.hint_scope,
             )
-        return await self._with_options(release, filter(None, (step.spec for step in plan.steps)))
+        return await self._complete_plan(release, filter(None, (step.spec for step in plan.steps)))
 
     async def _deploy(self, request: DeploymentRequest, preview: DeploymentPlan) -> DeploymentPlan:
         """Have the leader prepare and run the release. Return ``preview`` with the steps that were applied instead."""
@@ -415,7 +415,7 @@ class Deployment:
     async def release(self, plan: ReleasePlan) -> bool:
         """Start a release with this deployment's options, and wait for it. Return whether all steps were applied."""
         await check_app_files(self.context, plan.steps, may_drop=self.options.drops_settings)
-        await self._start(plan := await self._with_options(with_steps(plan, plan.steps), plan.specs.values()))
+        await self._start(plan := await self._complete_plan(with_steps(plan, plan.steps), plan.specs.values()))
         return self.status.applied == len(plan.steps)
 
     async def _start(self, plan: ReleasePlan, builds: Sequence[BuildRecord] = ()) -> None:
@@ -476,11 +476,14 @@ class Deployment:
                 services = await list_stack_services(self.context, plan.stack)
                 await self._reachability.check(services, is_running=self.options.wait)
 
-    async def _with_options(self, plan: ReleasePlan, specs: Iterable[ServiceSpec]) -> ReleasePlan:
+    async def _complete_plan(self, plan: ReleasePlan, specs: Iterable[ServiceSpec]) -> ReleasePlan:
+        plan = await self._with_check_path(self._with_options(plan))
+        return replace(plan, public_hosts=await find_public_hosts(self.context, specs))
+
+    def _with_options(self, plan: ReleasePlan) -> ReleasePlan:
         options = self.options
         return replace(
-            await self._with_check_path(plan),
-            public_hosts=await find_public_hosts(self.context, specs),
+            plan,
             rolls_back=plan.is_app or plan.is_rollback if options.rolls_back is None else options.rolls_back,
             timeout_s=options.timeout_s,
             idle_s=options.idle_s,
