@@ -4,7 +4,7 @@
 
 Requires root, `make test-deps`, and the Git history. The previous version deploys an application from source, with a
 highly available database. Each node receives HTTP requests, which commit two rows each. The load continues through an
-update of the database, a deployment, a rollback, and a change by the previous swarmctl. Commands are logged to stderr.
+update of the database, a deployment, a rollback, and a change of a variable. Commands are logged to stderr.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from swarmbus.kit.model.value import Value
 
 
 class ListAppsRequest(Value, frozen=True, kw_only=True):
-    """Get one application or, without a name, only the attachments of all. Other users' stacks are omitted."""
+    """Get one application or, without a name, all of them without their variables. Other users' stacks are omitted."""
 
     name: str = ""
 

@@ -7,10 +7,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 from swarmbus.cli.swarmctl import main
+from swarmbus.features.databases.workflows.attached import detach_from_removed_apps, fetch_requests
 from swarmbus.kit.model.apps.app import App, AttachmentRequest
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.operations.apps import fetch_app
+from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.releases.workflows.deploying import retained_variables
 from tests.shell.applications.test_app_variables import deploy, server, store, with_client  # noqa: F401
 from tests.shell.permissions.test_redeployment_safety import OWN, deploy_services, process
@@ -36,13 +38,16 @@ def test_stack_rm_keeps_all_variables_until_last_volume_is_gone(name: str, monke
     assert not remove_stack().environment
 
 
-def test_stack_rm_detaches_database_and_keeps_generated_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stack_rm_keeps_generated_key_and_attachment_until_database_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retained_variables, "describe_operator_access", AsyncMock(return_value="an operator"))
     deploy_services(web=process(OWN))
     request = AttachmentRequest(noun="database", name="main", prefix="DATABASE")
     with_client(lambda client: store(client, request, **VALUES))
     app = remove_stack()
-    assert (app.environment, app.unapproved, app.attachments) == ({**VALUES, "KEY": OWN}, {"KEY"}, ())
+    assert (app.environment, app.unapproved, app.attachments) == ({**VALUES, "KEY": OWN}, {"KEY"}, (request,))
+    assert with_client(lambda client: fetch_requests(Context(client, CallbackReporter(None)))) == {}
+    with_client(lambda client: detach_from_removed_apps(Context(client, CallbackReporter(None)), "main"))
+    assert not with_client(lambda client: fetch_app(client, "shop")).attachments
 
 
 def test_variables_of_host_directory_stay_until_printed_command(capsys: pytest.CaptureFixture[str]) -> None:

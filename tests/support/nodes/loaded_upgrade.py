@@ -150,9 +150,7 @@ class _Scenario:
         (self._app / "version").write_text("v2")
         steps.append(self._run_step(load, "deploy", "v2"))
         steps.append(self._run_step(load, "deploy --rollback", "v1"))
-        self._source = self._previous
-        steps.append(self._run_step(load, "env set ledger CLIENT=previous", "v1"))
-        self._source = ROOT
+        steps.append(self._run_step(load, "env set ledger MODE=upgraded", "v1"))
         return steps
 
     def _run_step(self, load: HttpLoad, command: str, version: str) -> Step:

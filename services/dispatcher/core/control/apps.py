@@ -37,7 +37,7 @@ def list_apps(state: StoreState, name: str, user: User | None) -> AppList:
         apps = {name: read_app(state, name)}
     else:
         records = filter(get_app_name, state.resources.values())
-        apps = {get_app_name(record): App(attachments=decode_app(record).attachments) for record in records}
+        apps = {get_app_name(record): replace(decode_app(record), variables=()) for record in records}
     stacks = () if user is None else user.stacks
     return AppList(apps={name: app for name, app in apps.items() if not stacks or matches_any_stack(name, stacks)})
 

@@ -18,7 +18,7 @@ from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.service_keys import ORIGIN
 from swarmbus.features.databases.records import MEMBER_LABEL, REMOVING_LABEL, Database, Instance
 from swarmbus.features.databases.workflows import lifecycle, operations
-from swarmbus.features.databases.workflows.attached import fetch_requests, list_attached
+from swarmbus.features.databases.workflows.attached import detach_from_removed_apps, fetch_requests, list_attached
 from swarmbus.features.databases.workflows.expiry import remove_expiry
 from swarmbus.features.databases.workflows.remote_backup import (
     cancel_download,
@@ -123,6 +123,7 @@ async def _remove(context: Context, removal: Removal, journal: Journal[None]) ->
         await _remove_services_and_volumes(context, database, keep_volumes=False)
     for each in await list_leftovers(context, removal.name):
         await remove_unless_used(context, each)
+    await detach_from_removed_apps(context, removal.name)
 
 
 REMOVAL: Final[OperationKind[Removal, None, None]] = OperationKind(

@@ -3,6 +3,7 @@
 Invariants:
 
 - A key that exists only in the services is stored before they are removed.
+- Attachments stay too. Without them, the next deployment could start with an empty database, and report success.
 - Only a ``stack rm`` that finds no data removes the record. If the user can't list the data, it counts as present.
 - A process can write its first file as it stops, so the absence of data counts only once its tasks have exited.
 - A variable stays unapproved, and a key from a spec that an operator could edit becomes unapproved.
@@ -44,7 +45,7 @@ async def prepare_removal(context: Context, app: str, services: Sequence[Service
     processes = [each for each in services if is_app_process(each.spec)]
     sources = [each.spec for each in await select_most_trusted(context, processes)] if processes else []
     generated = {x: value for x, value in collect_generated_secrets(sources).items() if x not in stored.environment}
-    if not (generated or stored.variables or stored.domains or stored.maintenance):
+    if not (generated or stored.entries):
         return False
     may_write = any(get_app_directory(service.spec.task) for service in services)
     if not (has_retained or may_write or await _has_data(context, app, services, stored)):
@@ -71,7 +72,8 @@ def _list_data(services: Sequence[Service], stored: App) -> Iterator[str]:
                 yield mount.source.partition("{{")[0] or _ELSEWHERE
             elif mount.type is not MountType.TMPFS and mount.source and not mount.read_only:
                 yield _ELSEWHERE
-    yield from (f"{each.name}-" for each in stored.attachments)  # The volumes of a database start with its name.
+    if services:  # Later, only its volumes show that a database still exists. They start with its name.
+        yield from (f"{each.name}-" for each in stored.attachments)
     if any(map(_DATABASE_URL.match, stored.environment.values())):
         yield _ELSEWHERE
 
@@ -116,22 +118,19 @@ async def _wait_for_exits(context: Context, services: Sequence[Service]) -> bool
 
 
 async def _retain_variables(context: Context, app: str, services: Sequence[Service]) -> None:
-    """Record the data of the removed services, and report the variables. Detach the databases, to allow ``db rm``."""
+    """Record the data of the removed services, and report the variables."""
     note = context.output.print_to_stderr
 
     def retain(old: App) -> AppChange:
         data = sorted({*old.retained_data, *_list_data(services, old)})
-        return AppChange(remove=old.attachments, retained_data=tuple(data))
+        return AppChange(retained_data=tuple(data))
 
     try:
-        attached = (await fetch_app(context.client, app)).attachments
         await update_app(context.client, app, retain)
         stored = await fetch_app(context.client, app)
     except SwarmError as error:
         note(f"warning: the variables of {app} remain: {error}")
         return
-    for request in attached:
-        note(f"detached {request.noun} {request.name}: a new deployment gets it only if you attach it again")
     command = f"swarmctl stack rm {app}"
     if _ELSEWHERE in stored.retained_data and stored.variables:
         command = f"swarmctl env unset {app} {' '.join(stored.environment)}"
