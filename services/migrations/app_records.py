@@ -94,7 +94,7 @@ def detach(record: Resource) -> Resource:
 
 
 def replace_config(stored: Object, backup: Collection[Object]) -> Object:
-    """Return the application's record in place of each of its configs in a backup."""
+    """Return the application's record instead of each of its configs in a backup."""
     if not (isinstance(stored, Config | Resource) and (get_config_revision(stored) or get_app_name(stored))):
         return stored
     app = get_stack_name(stored)

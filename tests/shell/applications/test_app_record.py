@@ -319,7 +319,7 @@ def reject_second_step(apply: Any) -> Any:
     return reject
 
 
-def test_small_change_is_released_beside_large_variables(run: Any) -> None:
+def test_small_change_is_released_alongside_large_variables(run: Any) -> None:
     async def test(blog: Blog) -> None:
         values = {f"V{number}": random.Random(number).randbytes(87_000).hex()[:116_000] for number in range(5)}
         await store_app_change(blog.client, "blog", AppChange.of_variables(values))

@@ -34,7 +34,7 @@ from tests.shell.releases.test_retained_objects import run_command
 from tests.shell.releases.test_turns import SUCCEEDED, create_deployment, read_objects, render_with_objects
 from tests.support.components.dispatching import wait_for_leader
 from tests.support.simulated.convergence import a_node
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, scaled
 
 __all__ = ["run"]
 
@@ -306,7 +306,7 @@ def test_timeout_cancels_deployment_that_runner_does_not_start(run):
         await eventually(lambda: blog.runner._bus)
         blog.runner.kill()
         with pytest.raises(DeadlineExceeded, match="nothing was changed"):
-            await asyncio.wait_for(blog.deploy(render(web="v1"), timeout_s=1), 30)
+            await asyncio.wait_for(blog.deploy(render(web="v1"), timeout_s=1), scaled(30))
         assert not count_pending(blog)
 
     run(test)

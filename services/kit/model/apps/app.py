@@ -1,4 +1,4 @@
-"""What users have chosen for an application, apart from its code. Only the leader writes this record.
+"""The choices that users have made for an application, apart from its code. Only the leader writes this record.
 
 ``rendering.py`` derives the specs of the application's processes from it.
 
@@ -108,8 +108,8 @@ class AttachmentRequest(_Entry, frozen=True, kw_only=True, tag="attachment"):
     def extend(self, stored: Iterable[AttachmentRequest]) -> Self:
         """Return the request with the other templates of the stored one that it replaces."""
         old = next((request for request in stored if request.key == self.key), self)
-        kept = sorted(old.templates.keys() - self.templates.keys())
-        unapproved = tuple(variable for variable in kept if not old.is_template_approved(variable))
+        retained = sorted(old.templates.keys() - self.templates.keys())
+        unapproved = tuple(variable for variable in retained if not old.is_template_approved(variable))
         templates = dict(sorted((old.templates | self.templates).items()))
         return replace(self, templates=templates, unapproved_templates=unapproved)
 
