@@ -82,7 +82,8 @@ async def _confine_admins_app(context: Context, file: StackFile, current: Sequen
     others = (each for each in await context.client.services.list() if get_stack_name(each) != file.name)
     published = {str(port.published_port) for each in others if each.endpoint for port in each.endpoint.ports}
     stored = await fetch_app(context.client, file.name)
-    variables = {name: value for name, value in stored.environment.items() if name not in stored.by_operators}
+    untrusted = stored.by_operators
+    variables = {name: value for name, value in stored.environment.items() if name not in untrusted}
     known = {*_find_host_needs(each, {}, published) for each in current}
     reasons = [need for each in changed for need in _find_host_needs(each, variables, published) if need not in known]
     if not current:

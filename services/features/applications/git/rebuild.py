@@ -85,7 +85,7 @@ async def rebuild_after(
 async def _deploy_source(deployment: Deployment, app: str, needed: NeedsRebuild, checkout: Checkout | None) -> None:
     deployment.context.output.print_to_stderr(f"building {app} again, for {format_names(needed.names)}")
     stored = await fetch_app(deployment.context.client, app)
-    if stored.by_operators & stored.environment.keys():  # A local build wouldn't receive their values.
+    if stored.by_operators:  # A local build wouldn't receive their values.
         deployment.options = replace(deployment.options, build="cluster")
     await deploy_app(deployment, checkout.directory if checkout else Path(), SetupOffer(), checkout=checkout)
 

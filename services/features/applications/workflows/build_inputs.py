@@ -166,7 +166,7 @@ def _share_process(
 async def _format_deploy_command(context: Context, app: str) -> str:
     """A local build doesn't receive the variables that operators set."""
     stored = await fetch_app(context.client, app)
-    needs_cluster = stored.by_operators & stored.environment.keys() or await context.is_operator()
+    needs_cluster = stored.by_operators or await context.is_operator()
     return f"swarmctl deploy --name {app}{' --build cluster' if needs_cluster else ''}"
 
 

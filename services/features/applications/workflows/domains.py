@@ -156,16 +156,15 @@ async def _change_domains(
     changed = variables.apply(change)
     domains, is_approved = changed.hosts, all(domain.is_approved for domain in changed.domains)
     derivations, values = await fetch_derivations(context, site, variables), {}
+    current, unapproved = variables.environment, variables.unapproved
     for name, derivation in derivations.items():
-        if (value := derivation.render(name, domains)) != variables.environment[name]:
+        if (value := derivation.render(name, domains)) != current[name]:
             values[name] = value
-            trust = Trust.APPROVED if is_approved and name not in variables.unapproved else Trust.OPERATOR
+            trust = Trust.APPROVED if is_approved and name not in unapproved else Trust.OPERATOR
             change = replace(
                 change, put=(*change.put, Variable(name=name, value=value, derivation=derivation, trust=trust))
             )
-    derived = {
-        name: values.get(name, variables.environment[name]) for name in derivations
-    }  # An earlier rebuild may have failed.
+    derived = {name: values.get(name, current[name]) for name in derivations}  # An earlier rebuild may have failed.
     if derived and not will_rebuild and (stale := await list_changed_build_inputs(context, app, derived)):
         raise NeedsRebuild(
             f"nothing was changed, because {app} needs a new build for {', '.join(stale)}, which follows its domains",

@@ -47,9 +47,11 @@ def find_precedent(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> Prece
 
 
 def _find_unverified(plan: ReleasePlan, earlier: Sequence[ReleaseRecord]) -> dict[str, int]:
+    if plan.is_partial:
+        return {}
     targets = {step.name: step.old for step in plan.steps if step.old} | plan.rollback_targets
     verified, unverified = set[str](), dict[str, int]()
-    for record in earlier if not plan.is_partial else ():
+    for record in earlier:
         old = record.unpack_plan()
         for step in (each for each in old.steps if each.name in targets and not is_unverified_change(old, each)):
             if step.spec is not None and is_same_deployment(step.spec, targets[step.name]):

@@ -91,11 +91,10 @@ def select_undone(release: FailedRelease, facts: Inspected, out: list[Action]) -
     applied = [step for step in plan.steps[: status.applied] if step.name not in release.superseded]
     changed = [step for step in applied if step.name in names]
     broken = [step.name for step in changed if _needs_rollback(plan, current[step.name], failures.get(step.name))]
-    is_variables = plan.is_partial
     if not broken and not release.is_rejected:
         return None
     if not release.is_rejected and all(has_failed_before(plan, status, name, failures[name]) for name in broken):
-        if not is_variables and any(may_roll_back(plan, step) for step in changed):
+        if not plan.is_partial and any(may_roll_back(plan, step) for step in changed):
             problem = "never worked" if {*broken} <= {*status.never_worked} else "also responded with an error"
             out.append(Note(f"the previous version {problem}, so it was not restored"))
         return None
@@ -106,7 +105,7 @@ def select_undone(release: FailedRelease, facts: Inspected, out: list[Action]) -
     for step in changed:
         if not (plan.rolls_back or (step.name in broken and may_roll_back(plan, step))):
             continue
-        if step.name in facts.verified and step.name not in failures and not is_variables:
+        if step.name in facts.verified and step.name not in failures and not plan.is_partial:
             out.append(Note(f"{step.name} is not rolled back, because a newer release has verified its version"))
         elif not is_restorable(plan, step):
             is_replacement = any(is_replacement_of(step, each) for each in removed)
@@ -118,7 +117,7 @@ def select_undone(release: FailedRelease, facts: Inspected, out: list[Action]) -
             undone.append(step.name)
         else:
             out.append(Note(f"{step.name} is not rolled back, because {reason}"))
-    return tuple(undone) if undone or is_variables else None
+    return tuple(undone) if undone or plan.is_partial else None
 
 
 def has_failed_before(plan: ReleasePlan, status: ReleaseStatus, name: str, failure: Failure) -> bool:
@@ -244,7 +243,7 @@ def judge_rollback(
 
 
 def describe_restored(plan: ReleasePlan, step: ReleaseStep, service: Service) -> Iterator[Note]:
-    restored = "its previous version" if not plan.is_partial else "with its previous variables"
+    restored = "with its previous variables" if plan.is_partial else "its previous version"
     if keeps_deployment(plan, step):
         restored = "with its previous settings"
     yield Note(f"{service.name} runs {restored} again")

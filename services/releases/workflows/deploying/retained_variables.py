@@ -44,7 +44,8 @@ async def prepare_removal(context: Context, app: str, services: Sequence[Service
     stored = await fetch_app(context.client, app)
     processes = [each for each in services if is_app_process(each.spec)]
     sources = [each.spec for each in await select_most_trusted(context, processes)] if processes else []
-    generated = {x: value for x, value in collect_generated_secrets(sources).items() if x not in stored.environment}
+    already_set = stored.environment
+    generated = {x: value for x, value in collect_generated_secrets(sources).items() if x not in already_set}
     if not (generated or stored.entries):
         return False
     may_write = any(get_app_directory(service.spec.task) for service in services)

@@ -356,8 +356,9 @@ def _with_values(app: App, values: Mapping[str, str]) -> App:
 
 def _list_derived(stored: App, values: Mapping[str, str | None]) -> tuple[str, ...]:
     """Return the entries that extend an unapproved value, or contain an unapproved port. A setup approves neither."""
-    port = stored.environment.get(PUBLISHED_PORT) if PUBLISHED_PORT in stored.unapproved else None
-    return tuple(x for x, value in values.items() if x in stored.unapproved or (port and f":{port}" in (value or "")))
+    unapproved = stored.unapproved
+    port = stored.environment.get(PUBLISHED_PORT) if PUBLISHED_PORT in unapproved else None
+    return tuple(x for x, value in values.items() if x in unapproved or (port and f":{port}" in (value or "")))
 
 
 def _without_approval(item: SetupItem, stored: App) -> SetupItem:

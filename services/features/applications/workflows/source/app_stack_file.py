@@ -160,7 +160,7 @@ async def apply_app_manifest(
     stored = await fetch_app(context.client, file.name)
     already_set = stored.environment
     file = with_used_variables(file, already_set, (each.name for each in manifest.variables))
-    if stored.environment.get(RELEASE_COMMAND) and has_stack_file:
+    if already_set.get(RELEASE_COMMAND) and has_stack_file:
         context.output.print_to_stderr(
             f"warning: {RELEASE_COMMAND} is ignored, because the application has a stack file; define a job named "
             f"{RELEASE} there, and run `swarmctl env unset {file.name} {RELEASE_COMMAND}`"
