@@ -46,7 +46,7 @@ PREVIOUS_RELEASE = "kit/model/previous_release/"
 EXCEPTIONS = {
     "operations/upgrade/hosts.py": "reads the failure of a script on a host, which is only a sentence",
     "kit/model/status/status_text.py": "compares and selects messages for display",
-    "kit/model/status/backup_messages.py": "reads a backup task's report of live database files",
+    "features/volume_backups/task_messages.py": "reads a backup task's report of live database files",
     "web/dashboard/format.js": "finds the warnings in a command's output",
     "web/dashboard/rollback.js": "selects lines and flags from a command's output",
     "kit/model/status/short_references.py": "shortens IDs in any printed line, except in commands",

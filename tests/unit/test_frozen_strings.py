@@ -30,7 +30,7 @@ from swarmbus.web.core import errors as docker_errors
 SOURCE = Path(swarmbus.__file__).parent
 TASK_FINDINGS = "dispatcher/core/health/tasks.py"
 FINDINGS = "dispatcher/core/health/services.py"
-BACKUP_MESSAGES = "kit/model/status/backup_messages.py"
+BACKUP_MESSAGES = "features/volume_backups/task_messages.py"
 
 # Maps text to the files that produce or parse it. ^ and $ mark the start and end of a string, and {} is a placeholder.
 FROZEN = {

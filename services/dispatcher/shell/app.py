@@ -29,7 +29,6 @@ from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.leadership import DispatcherLeadership
 from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
-from swarmbus.dispatcher.core.local_volumes.protection import VolumeProtectionPart
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.routing.route_policies import build_old_password_error, is_password_secret
@@ -180,7 +179,7 @@ class DispatcherApp:
 
     def _start_features(self, requests: RequestProcessor) -> None:
         # Without this, the first request that needs a part would block the leader while it is imported.
-        for kind in (RulesPart, VolumeProtectionPart, HealthPart, LoopsPart):
+        for kind in (RulesPart, HealthPart, LoopsPart):
             load_parts(kind)
         runner = self._runner = RunnerJobs(requests)
         self._tasks.spawn("runner", runner.report_need())

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base import object_lookup
 from swarmbus.dispatcher.core.base.results import RequestResult
+from swarmbus.dispatcher.core.base.rules_part import get_volume_protection
 from swarmbus.dispatcher.core.control import backup as backups
 from swarmbus.dispatcher.core.control import cluster as clusters
 from swarmbus.dispatcher.core.control import (
@@ -35,7 +36,6 @@ from swarmbus.dispatcher.core.health.why import find_service_task_or_node, find_
 from swarmbus.dispatcher.core.leases.stored import describe_lease
 from swarmbus.dispatcher.core.local_volumes import requests as local_volumes
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
-from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.permissions.logins import check_login_change
 from swarmbus.dispatcher.core.permissions.users import find_user

@@ -8,9 +8,9 @@ from typing import Final
 
 from aiohttp import web
 
+from swarmbus.features.dashboard_access.qr_code import build_qr_matrix
 from swarmbus.features.dashboard_access.workflows.published_url import find_published_url
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.qr_code import build_qr_matrix
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.spec.json import read_object_strictly
 from swarmbus.web.shell.context import HandlerContext, empty_response, json_response, read_json_body

@@ -28,11 +28,11 @@ from swarmbus.features.volume_backups.core.data_items import (
     RecoverySource,
 )
 from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX
+from swarmbus.features.volume_backups.task_messages import format_fallback
 from swarmbus.features.volume_backups.workflows.cluster_copies import SourceReader, check_listing, open_listings
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, Object, Service
-from swarmbus.kit.model.status.backup_messages import format_fallback
 from swarmbus.kit.model.status.remedy import Remedy, suggest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.syntax.time_format import format_timestamp

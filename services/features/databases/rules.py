@@ -8,6 +8,7 @@ from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType, L
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON_SERVICES, REMOVABLE
 from swarmbus.features.databases.core.first_start import restore_without_origin
+from swarmbus.features.databases.core.issues import find_volume_owner
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     CONFIGURATION_LABEL,
@@ -31,4 +32,5 @@ PART: Final = RulesPart(
         REMOTE_BACKUP_LABEL: ADMINS_ONLY,
     },
     restore_object=restore_without_origin,
+    find_volume_owner=find_volume_owner,
 )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from swarmbus.features.volume_backups.task_messages import reports_used_pause
 from swarmbus.kit.model.specs import TaskSpec
-from swarmbus.kit.model.status.backup_messages import reports_used_pause
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.value import Value

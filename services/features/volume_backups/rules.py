@@ -6,8 +6,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmbus.dispatcher.core.base.rules_part import RulesPart, SystemTaskRules
+from swarmbus.dispatcher.core.base.volume_protection import VolumeProtection
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY
-from swarmbus.features.volume_backups.core import stores
+from swarmbus.features.volume_backups.core import issues, status, stores
 from swarmbus.features.volume_backups.core.backup_loop import clear_backup_history
 from swarmbus.features.volume_backups.records import (
     OVERRIDES_LABEL,
@@ -34,4 +35,11 @@ class _StoreRules(SystemTaskRules):
 PART: Final = RulesPart(
     reserved_labels=dict.fromkeys((RESTORE_TEST_LABEL, RESTORE_TEST_JOB_LABEL, OVERRIDES_LABEL), ADMINS_ONLY),
     system_tasks={Backup: _JobRules(), BackupStore: _StoreRules()},
+    volume_protection=VolumeProtection(
+        add_status=status.add_backup_statuses,
+        find_problems=status.find_backup_problems,
+        find_recovery=status.find_recovery,
+        describe_data_on_node=stores.describe_backups_on_node,
+        diagnose_node=issues.diagnose_stores_on_node,
+    ),
 )

@@ -16,8 +16,8 @@ from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, 
 from swarmbus.features.volume_backups.programs import restoring, uploading
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import KEEP_CURRENT, RESTORED_PATHS
+from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot, reports_branch_choices
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot, reports_branch_choices
 from swarmbus.kit.model.storage.volume_copies import VOLUME_PATH_VARIABLE
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_job import Job

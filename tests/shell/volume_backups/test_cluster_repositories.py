@@ -40,9 +40,9 @@ from swarmbus.features.volume_backups.records import (
     RECOVERY_KEY,
     SKIP_UNCHANGED,
 )
+from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot
 from swarmbus.kit.model.storage.volume_copies import MESSAGE_FILE, VOLUME_PATH_VARIABLE
 from tests.shell.databases.test_cluster_copies import FULL, TAGS
 from tests.shell.volume_backups import test_backup_job

@@ -17,8 +17,8 @@ from swarmbus.features.volume_backups.programs import uploading
 from swarmbus.features.volume_backups.programs.restoring import restore_snapshot
 from swarmbus.features.volume_backups.records import PREFERS_DUMP
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
+from swarmbus.features.volume_backups.task_messages import reports_inconsistency
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.status.backup_messages import reports_inconsistency
 from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, MESSAGE_FILE
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_job import Job

@@ -16,7 +16,7 @@ from swarmbus.agent.drivers.api import UsageSource
 from swarmbus.agent.shell.volume_copy_pauses import pause_tasks
 from swarmbus.features.volume_backups.programs import uploading
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT, PAUSE_SUFFIX, REQUEST, SKIP_UNCHANGED
-from swarmbus.kit.model.status.backup_messages import EARLIER_INSTANT, reports_inconsistency, reports_used_pause
+from swarmbus.features.volume_backups.task_messages import EARLIER_INSTANT, reports_inconsistency, reports_used_pause
 from swarmbus.kit.model.storage.volume_copies import MESSAGE_FILE, PAUSE_FILE, PAUSE_MAX_S, PAUSE_REQUEST_FILE
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_job import Job

@@ -55,14 +55,13 @@ import sys
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.control_loops import LoopsPart
 from swarmbus.dispatcher.core.health.health_part import HealthPart
-from swarmbus.dispatcher.core.local_volumes.protection import VolumeProtectionPart
 from swarmbus.dispatcher.shell.controller_part import ControllerPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.methods_part import MethodsPart
 from swarmbus.kit.model.objects_part import ObjectsPart
 from swarmbus.supervisor.core.process_part import ProcessPart
 
-for kind in (RulesPart, LoopsPart, HealthPart, VolumeProtectionPart, ControllerPart, MethodsPart, ObjectsPart, ProcessPart):
+for kind in (RulesPart, LoopsPart, HealthPart, ControllerPart, MethodsPart, ObjectsPart, ProcessPart):
     load_parts(kind)
 print(*sorted(set(sys.modules) & {'aiohttp', 'docker', 'requests', 'smtplib', 'swarmbus.cli', 'yaml'}))
 """

@@ -24,6 +24,7 @@ from swarmbus.features.recovery.records import Loss, Mode, Settings, Status, Upl
 from swarmbus.features.recovery.workflows import enable
 from swarmbus.features.volume_backups.records import LOST_SNAPSHOT, OVERRIDES_LABEL, UNREACHABLE_EXIT_CODE
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
+from swarmbus.features.volume_backups.task_messages import format_inconsistency
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages import control, secrets_configs
 from swarmbus.kit.messages.volumes import KeepVolumeRequest
@@ -42,7 +43,6 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.states import MountType, Role, TaskState
-from swarmbus.kit.model.status.backup_messages import format_inconsistency
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create

@@ -13,6 +13,7 @@ from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.features.volume_backups.core.status import find_backup_problems
 from swarmbus.features.volume_backups.records import RESTORE_TEST_LABEL, SAVE, STORE, UNREACHABLE_EXIT_CODE
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
+from swarmbus.features.volume_backups.task_messages import format_inconsistency
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters, RemoveNodeRequest
 from swarmbus.kit.messages.issues import Issue
@@ -31,7 +32,6 @@ from swarmbus.kit.model.specs import (
     VolumeCopy,
 )
 from swarmbus.kit.model.states import Availability, NodeState, RestartCondition, TaskState
-from swarmbus.kit.model.status.backup_messages import format_inconsistency
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES
 from swarmbus.kit.model.workloads.system_tasks import find_system_volume, is_system_volume

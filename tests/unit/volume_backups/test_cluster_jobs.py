@@ -25,6 +25,7 @@ from swarmbus.features.volume_backups.records import (
     UNREACHABLE_EXIT_CODE,
 )
 from swarmbus.features.volume_backups.spec.options import BackupOptions, build_backup_schedule
+from swarmbus.features.volume_backups.task_messages import ALREADY_PAUSED, EARLIER_INSTANT, format_inconsistency
 from swarmbus.features.volume_backups.workflows.cluster_copies import names_cluster_destination, override_settings
 from swarmbus.features.volume_backups.workflows.jobs import find_backup_job, with_forced_upload, with_keep_current
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
@@ -34,7 +35,6 @@ from swarmbus.kit.model.objects import Config, SavedVolume, Secret, Service
 from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ReplicatedJob, SecretSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, TaskState
-from swarmbus.kit.model.status.backup_messages import ALREADY_PAUSED, EARLIER_INSTANT, format_inconsistency
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.kit.state.transaction import build_update_op, create

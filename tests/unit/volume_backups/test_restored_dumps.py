@@ -11,12 +11,12 @@ import pytest
 from swarmbus.cli.swarmctl import main
 from swarmbus.client.build import service_spec
 from swarmbus.features.volume_backups.programs import restic, restoring
+from swarmbus.features.volume_backups.task_messages import format_inconsistency
 from swarmbus.features.volume_backups.workflows import jobs, restore, restore_tests
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.objects import Task, TaskStatus
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.backup_messages import format_inconsistency
 from swarmbus.operations.context import Context
 from tests.unit.cli.test_internal_names import DATA, REQUEST, context_with, service
 

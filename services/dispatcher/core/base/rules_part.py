@@ -1,7 +1,7 @@
 """The part of a feature that adds rules about stored objects to the dispatcher. It performs no I/O.
 
 Every layer of the core reads this part, so it uses no types from higher layers. Those define their own parts:
-``VolumeProtectionPart``, ``HealthPart``, and ``LoopsPart``.
+``HealthPart`` and ``LoopsPart``.
 """
 
 from __future__ import annotations
@@ -12,11 +12,13 @@ from typing import ClassVar, Final
 
 from swarmbus.dispatcher.core.base.label_permissions import LabelPermissions
 from swarmbus.dispatcher.core.base.stack_history import RecordedImages
+from swarmbus.dispatcher.core.base.volume_protection import VolumeOwner, VolumeProtection
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.exec import Act
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Object, Resource, Secret, Service, SpecVersion
 from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.task_declarations import SystemTask
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.view import StoreView
@@ -55,6 +57,10 @@ class RulesPart(FeaturePart, frozen=True, kw_only=True):
     """Returns True to allow an exec session, or False to apply the core's rules. It can deny even an admin."""
     find_system_secrets: Callable[[StoreView], Mapping[str, str]] = lambda view: {}
     """Returns the system secrets that only the feature's records name, in the form of ``SystemSecrets``."""
+    volume_protection: VolumeProtection | None = None
+    """At most one feature provides it."""
+    find_volume_owner: Callable[[StoreView, VolumeKey], VolumeOwner | None] = lambda view, key: None
+    """Returns a local volume's owner and its recovery steps, if the volume belongs to one of the feature's objects."""
 
 
 _DEFAULT_RULES: Final = SystemTaskRules()
@@ -68,3 +74,15 @@ def get_system_task_rules(service: Service) -> SystemTaskRules:
 @cache
 def _load_system_task_rules() -> Mapping[type[SystemTask], SystemTaskRules]:
     return {**part.system_tasks for part in load_parts(RulesPart)}
+
+
+def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
+    return next(filter(None, (part.find_volume_owner(view, key) for part in load_parts(RulesPart))), None)
+
+
+@cache
+def get_volume_protection() -> VolumeProtection:
+    (protection,) = [part.volume_protection for part in load_parts(RulesPart) if part.volume_protection] or [
+        VolumeProtection()
+    ]
+    return protection

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_node, format_name_list
 from swarmbus.dispatcher.core.base.results import ENVELOPE_BYTES, RequestResult, build_update_result, check_version
+from swarmbus.dispatcher.core.base.rules_part import get_volume_protection
 from swarmbus.dispatcher.core.control.drain_quorum import describe_quorum_losses
 from swarmbus.dispatcher.core.local_volumes.bind_directories import iter_node_directories
-from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node, list_users_after_return
 from swarmbus.dispatcher.core.orchestrator.lost_nodes import NODE_REMOVED_ERROR, with_node_revoked
 from swarmbus.dispatcher.core.tasks.lifecycle import is_standalone_container_task, with_task_state

@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
+from swarmbus.dispatcher.core.base.rules_part import get_volume_protection
 from swarmbus.dispatcher.core.control.nodes import describe_directories_on_node, find_raft_member
 from swarmbus.dispatcher.core.health.context import IssueContext, format_finding, is_node_down
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, describe_node_outage
@@ -24,7 +25,6 @@ from swarmbus.dispatcher.core.local_volumes.problems import (
     iter_blocked_wakes,
     tasks_waiting_for_node,
 )
-from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import has_host_rejoined
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView, can_node_keep_tasks

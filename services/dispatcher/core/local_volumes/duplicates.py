@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
+from swarmbus.dispatcher.core.base.rules_part import get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.affinity import find_last_used_node
-from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.dispatcher.core.tasks.eligible_nodes import list_unmet_constraints
 from swarmbus.dispatcher.core.tasks.lifecycle import may_have_started
 from swarmbus.kit.model.ids import NodeId

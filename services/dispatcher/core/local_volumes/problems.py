@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format_node_reference
+from swarmbus.dispatcher.core.base.rules_part import find_volume_owner, get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     describe_copy_choice,
     describe_restore_wait,
@@ -37,7 +38,6 @@ from swarmbus.dispatcher.core.local_volumes.duplicates import (
     stale_copy_remedy,
     suggest_copy_choice,
 )
-from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.requests import is_late_copy, iter_tasks_on_other_copies
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import (
     describe_host_wait,

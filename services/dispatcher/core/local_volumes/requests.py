@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_node, format_name_list
 from swarmbus.dispatcher.core.base.results import RequestResult
+from swarmbus.dispatcher.core.base.rules_part import find_volume_owner, get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     find_restore_job,
     find_separate_copy,
@@ -27,7 +28,6 @@ from swarmbus.dispatcher.core.local_volumes.affinity import (
     volume_pins_slot,
 )
 from swarmbus.dispatcher.core.local_volumes.outdated_pins import iter_unpinned_writers
-from swarmbus.dispatcher.core.local_volumes.protection import find_volume_owner, get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_abandoned_volume
 from swarmbus.dispatcher.core.tasks.lifecycle import with_task_state
 from swarmbus.kit.errors import FailedPrecondition, NotFound

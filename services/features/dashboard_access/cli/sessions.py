@@ -48,7 +48,7 @@ async def _create_link(context: Context, flags: argparse.Namespace) -> None:
         output.print_line(to_json({"url": url, "user": link.user, "ends_at": link.ends_at}))
         return
     if has_color(output.out) and output.supports_unicode:
-        from swarmbus.kit.qr_code import format_terminal_qr  # noqa: PLC0415 - only a terminal needs the encoder
+        from swarmbus.features.dashboard_access.qr_code import format_terminal_qr  # noqa: PLC0415 - only a terminal needs the encoder
 
         for line in format_terminal_qr(url):
             output.print_line(SafeText(line))

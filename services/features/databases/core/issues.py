@@ -8,8 +8,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
+from swarmbus.dispatcher.core.base.volume_protection import VolumeOwner
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
-from swarmbus.dispatcher.core.local_volumes.protection import VolumeOwner
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.archiver_moves import find_archive_issues, suggest_archive_recovery
 from swarmbus.features.databases.core.lost_data import is_data_lost, suggest_replacement

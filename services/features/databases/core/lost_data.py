@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import chain, count
 
+from swarmbus.dispatcher.core.base.rules_part import get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore
 from swarmbus.dispatcher.core.local_volumes.duplicates import format_volume_pin_command, list_volume_copies
-from swarmbus.dispatcher.core.local_volumes.protection import get_volume_protection
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.history import get_backed_up_volume
 from swarmbus.features.databases.records import Database, Operation, Unfinished

@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.features.databases.core.definitions import read_database
 from swarmbus.features.databases.core.specs import build_configuration
+from swarmbus.features.databases.previous_release import explain_configuration_failure
 from swarmbus.features.databases.records import Configuration, Database
 from swarmbus.features.databases.task_contract import PROGRAM, UNRECOVERABLE_EXIT_CODE, ConfigurationChange, Program
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Task
-from swarmbus.kit.model.previous_release.database_servers import explain_configuration_failure
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.text import get_last_line
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work

@@ -48,6 +48,7 @@ from swarmbus.features.volume_backups.core.listings import INSPECT_REPOSITORY, P
 from swarmbus.features.volume_backups.spec import destinations
 from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_restic_variable_name
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, Backup, BackupStore, is_cluster_job
+from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot
 from swarmbus.features.volume_backups.workflows import jobs, restore
 from swarmbus.features.volume_backups.workflows.backup import wait_for_run
 from swarmbus.features.volume_backups.workflows.cluster_copies import get_source_repository, names_cluster_destination
@@ -59,7 +60,6 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service, format_node_name
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
-from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState, TaskState

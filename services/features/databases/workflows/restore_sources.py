@@ -34,9 +34,9 @@ from swarmbus.features.databases.workflows import lifecycle, remote_backup
 from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.remote_backup import Download, Repository
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, fetch_architectures
+from swarmbus.features.volume_backups.task_messages import format_fallback
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, SwarmError
 from swarmbus.kit.messages.exec import TaskCall
-from swarmbus.kit.model.status.backup_messages import format_fallback
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.operations.context import Context, fetch_cluster_time

@@ -63,13 +63,13 @@ from swarmbus.features.recovery.workflows.state_store import (
 from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
 from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ClusterDestination, collect_overrides
 from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot, DataItem, RecoverySource
+from swarmbus.features.volume_backups.task_messages import reports_no_fallback
 from swarmbus.features.volume_backups.workflows.volume_recovery import list_volume_items, recover_volume
 from swarmbus.kit.errors import AlreadyExists, DataLoss, FailedPrecondition, NotFound, SwarmError, get_hints
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Object, Secret, Service
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.status.backup_messages import reports_no_fallback
 from swarmbus.kit.model.status.remedy import suggest
 from swarmbus.kit.model.status.transient import is_lasting, is_transient
 from swarmbus.kit.model.stored_operations import OperationScope, limit_text

@@ -26,11 +26,10 @@ from swarmbus.features.volume_backups.records import (
 )
 from swarmbus.features.volume_backups.spec.destinations import HINT
 from swarmbus.features.volume_backups.spec.options import DEFAULT_RETENTION, BackupOptions, parse_cron_expression
+from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot, reports_inconsistency
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model import parsing
-from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot
 from swarmbus.kit.model.specs import ReplicatedJob
-from swarmbus.kit.model.status.backup_messages import reports_inconsistency
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.syntax.time_format import format_size, format_time_ago, format_timestamp
 from swarmbus.spec.error_collector import ErrorCollector

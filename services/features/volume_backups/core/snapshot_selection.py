@@ -13,9 +13,9 @@ from typing import Final
 
 from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH, Snapshot
 from swarmbus.features.volume_backups.records import INCONSISTENT, REPORTED_BACKUPS_MAX
+from swarmbus.features.volume_backups.task_messages import format_fallback
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.status.backup_messages import format_fallback
 from swarmbus.kit.model.syntax.cron import parse_zone
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.syntax.value_parsing import parse_duration_s

@@ -15,8 +15,9 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_node
+from swarmbus.dispatcher.core.base.rules_part import find_volume_owner
+from swarmbus.dispatcher.core.base.volume_protection import Recovery
 from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore
-from swarmbus.dispatcher.core.local_volumes.protection import Recovery, find_volume_owner
 from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.features.volume_backups.core.backup_loop import is_for_current_repository, is_last_snapshot_lost
@@ -37,6 +38,12 @@ from swarmbus.features.volume_backups.records import (
     select_job,
 )
 from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job
+from swarmbus.features.volume_backups.task_messages import (
+    EARLIER_INSTANT,
+    parse_conflicting_snapshot,
+    reports_earlier_instant,
+    reports_inconsistency,
+)
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import (
@@ -52,9 +59,8 @@ from swarmbus.kit.messages.volumes import (
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import JobStatus, Service, Task, format_node_name
-from swarmbus.kit.model.previous_release.backup_results import parse_conflicting_snapshot, parse_restore_test_failure
+from swarmbus.kit.model.previous_release.backup_results import parse_restore_test_failure
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.backup_messages import EARLIER_INSTANT, reports_earlier_instant, reports_inconsistency
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, get_volume_reference_names
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone

@@ -23,7 +23,7 @@ from swarmbus.features.volume_backups.programs.database_files import list_copied
 from swarmbus.features.volume_backups.programs.staging import StagedCopy, locate_staging, open_staged_copy
 from swarmbus.features.volume_backups.programs.staging_rounds import StagingRounds
 from swarmbus.features.volume_backups.programs.volume_scans import scan_volume
-from swarmbus.kit.model.status.backup_messages import ALREADY_PAUSED
+from swarmbus.features.volume_backups.task_messages import ALREADY_PAUSED
 from swarmbus.kit.model.storage import volume_copies
 from swarmbus.kit.model.storage.volume_copies import PAUSE_INTERVAL_S, Pause
 from swarmbus.kit.runtime.clock import SystemClock, poll_blocking

@@ -44,9 +44,13 @@ from swarmbus.features.volume_backups.programs.restic_process import parse_json_
 from swarmbus.features.volume_backups.programs.uploading import write_task_message
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT, PREFERS_DUMP, RESTORED_PATHS
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
+from swarmbus.features.volume_backups.task_messages import (
+    format_branch_choices,
+    format_inconsistency,
+    format_no_fallback,
+)
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.status.backup_messages import format_branch_choices, format_inconsistency, format_no_fallback
 from swarmbus.kit.model.storage.volume_copies import RESTORING_PREFIX, RESULT, VOLUME_PATH_VARIABLE
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.files import make_directory, sync_directory, sync_file_system, write_atomic

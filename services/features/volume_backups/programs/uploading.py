@@ -52,9 +52,9 @@ from swarmbus.features.volume_backups.programs.restic import CLUSTER_MAINTENANCE
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, plan_upload
 from swarmbus.features.volume_backups.programs.upload_slots import count_upload_slots, hold_upload_slot
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT
+from swarmbus.features.volume_backups.task_messages import EARLIER_INSTANT, format_branch_conflict, format_inconsistency
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
-from swarmbus.kit.model.status.backup_messages import EARLIER_INSTANT, format_branch_conflict, format_inconsistency
 from swarmbus.kit.model.storage import volume_copies
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.text import format_names

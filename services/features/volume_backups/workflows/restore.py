@@ -30,6 +30,7 @@ from swarmbus.features.volume_backups.records import (
 )
 from swarmbus.features.volume_backups.spec.destinations import parse_destination
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, is_cluster_job
+from swarmbus.features.volume_backups.task_messages import parse_fallback, reports_branch_choices, reports_inconsistency
 from swarmbus.features.volume_backups.workflows import cluster_copies, jobs
 from swarmbus.features.volume_backups.workflows.backup import (
     choose_job,
@@ -46,8 +47,6 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
-from swarmbus.kit.model.previous_release.backup_results import reports_branch_choices
-from swarmbus.kit.model.status.backup_messages import parse_fallback, reports_inconsistency
 from swarmbus.kit.model.status.remedy import Remedy, swarmctl
 from swarmbus.kit.model.status.volume_availability import (
     Nodes,

@@ -28,6 +28,7 @@ from swarmbus.features.volume_backups.core.data_items import (
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector, describe_fallback, list_fallbacks
 from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, CONSISTENT, PREFERS_DUMP
 from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, REPLACED_NODE, Restore
+from swarmbus.features.volume_backups.task_messages import reports_inconsistency
 from swarmbus.features.volume_backups.workflows import cluster_copies, restore
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.messages.control import Filters
@@ -35,7 +36,6 @@ from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service
 from swarmbus.kit.model.states import TaskState
-from swarmbus.kit.model.status.backup_messages import reports_inconsistency
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.status.volume_availability import find_available_copy, get_volume_node_name
 from swarmbus.kit.model.storage.local_volumes import (

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmbus.features.databases.core.logins import derive_password, hash_password
+from swarmbus.features.databases.previous_release import describe_outdated_server
 from swarmbus.features.databases.programs.environment import read_password
 from swarmbus.features.databases.programs.server.task import ServerTask
 from swarmbus.features.databases.records import Configuration, Role
@@ -24,7 +25,6 @@ from swarmbus.features.databases.task_contract import (
     ConfigurationChange,
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.kit.model.previous_release.database_servers import describe_outdated_server
 from swarmbus.kit.model.syntax.json_decoding import decode_json
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.files import read_text_or_empty, write_atomic

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from swarmbus.kit.qr_code import build_qr_matrix, format_terminal_qr
+from swarmbus.features.dashboard_access.qr_code import build_qr_matrix, format_terminal_qr
 
 
 def test_terminal_qr_has_every_module_and_fits_80_columns() -> None:

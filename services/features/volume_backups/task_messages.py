@@ -64,3 +64,13 @@ def parse_fallback(message: str) -> str:
     """Return the ID of the snapshot that a restore task's error offers, or an empty string."""
     found = _FALLBACK.search(message)
     return found[1] if found else ""
+
+
+def parse_conflicting_snapshot(message: str) -> str:
+    """Return the snapshot ID from a warning about another branch, or an empty string."""
+    found = re.match(r"[0-9a-f]+\b", message.rpartition(OTHER_BRANCH)[2]) if OTHER_BRANCH in message else None
+    return found[0] if found else ""
+
+
+def reports_branch_choices(message: str) -> bool:
+    return message.startswith(BRANCH_CHOICES)
