@@ -50,6 +50,18 @@ class DataStoreType(Struct, frozen=True, kw_only=True):
     """The warning for ``secret rotate``, by the suffix of the secret's name. ``{name}`` is the main service."""
 
 
+class OwnerType(Struct, frozen=True, kw_only=True):
+    """Records from which the leader derives services (``ownership.py``). Only it reads and writes their resources."""
+
+    kind: str
+    noun: str
+    """Completes "the service is part of", such as "a database"."""
+    hint: str
+    """Names the commands that change such a record."""
+    former_labels: tuple[str, ...] = ()
+    """The labels from which the leader imports a record of an earlier release. No request can set them."""
+
+
 class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
     MODULE: ClassVar[str] = "objects"
 
@@ -65,6 +77,7 @@ class ObjectsPart(FeaturePart, frozen=True, kw_only=True):
     """Labels whose values are hidden from viewers."""
     system_secrets: tuple[SystemSecretType, ...] = ()
     data_stores: tuple[DataStoreType, ...] = ()
+    owners: tuple[OwnerType, ...] = ()
     reserved_secret_prefixes: Mapping[str, str] = {}
     """The lowercase name prefixes that an operator can't give a new secret, each with its reserved use."""
     private_resource_kinds: tuple[str, ...] = ()
@@ -88,6 +101,11 @@ def list_system_secret_types() -> tuple[SystemSecretType, ...]:
 @cache
 def _list_data_store_types() -> tuple[DataStoreType, ...]:
     return tuple(*part.data_stores for part in load_parts(ObjectsPart))
+
+
+@cache
+def list_owner_types() -> tuple[OwnerType, ...]:
+    return tuple(*part.owners for part in load_parts(ObjectsPart))
 
 
 def get_data_store_name(annotations: Annotations) -> str:
@@ -142,7 +160,8 @@ def _list_temporary_labels() -> frozenset[str]:
 
 @cache
 def list_private_resource_kinds() -> frozenset[str]:
-    of_features = (*part.private_resource_kinds for part in load_parts(ObjectsPart))
+    of_features = [*part.private_resource_kinds for part in load_parts(ObjectsPart)]
+    of_features += (owner.kind for owner in list_owner_types())
     return frozenset((APPS_KIND, LEASES_KIND, OPERATIONS_KIND, SIGN_INS_KIND, RELEASE_KIND, BUILD_KIND, *of_features))
 
 

@@ -17,6 +17,7 @@ from swarmbus.kit.model.derived_ids import derive_object_id
 from swarmbus.kit.model.extensions import APPS_KIND, LEASES_KIND, OPERATIONS_KIND, ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
+from swarmbus.kit.model.objects_part import list_owner_types
 from swarmbus.kit.model.problems import Problems
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.validation.validate import CONFIG_BYTES_MAX, check_labels
@@ -43,7 +44,7 @@ def create_extension(view: StoreView, spec: ExtensionSpec, request_id: str, fres
     """Return the write that creates an extension, or no write if this request already created it."""
     reject(validate_extension_spec(spec))
     name = spec.annotations.name
-    if name.lower() in {*Table, APPS_KIND, LEASES_KIND, OPERATIONS_KIND}:
+    if name.lower() in {*Table, APPS_KIND, LEASES_KIND, OPERATIONS_KIND, *(owner.kind for owner in list_owner_types())}:
         raise AlreadyExists(f"{name!r} is a built-in object type; choose another name")
     extension_id = ExtensionId(derive_object_id(Table.EXTENSION, request_id, fresh_id))
     return build_idempotent_create(view.extensions.get(extension_id), Extension(id=extension_id, spec=spec))
@@ -100,6 +101,9 @@ def remove_resource(view: StoreView, resource_id: ResourceId) -> RequestResult:
 
 def _check_writable(spec: ResourceSpec) -> None:
     """Reject a user's write to an application or an operation, or to a stored lease, which could give the lease a second holder."""
+    for owner in list_owner_types():
+        if spec.kind.lower() == owner.kind:
+            raise FailedPrecondition(f"only the leader can change {owner.noun}", hint=owner.hint)
     if spec.kind.lower() == APPS_KIND:
         raise FailedPrecondition("only the leader can change an application: use `swarmctl env` or `swarmctl app`")
     if spec.kind.lower() == OPERATIONS_KIND:

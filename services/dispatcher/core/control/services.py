@@ -67,6 +67,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_running
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
+from swarmbus.kit.model.ownership import check_direct_edit, list_released_owners
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.port_protections import (
     DROP_FLAG,
@@ -94,7 +95,7 @@ from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_sa
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work, with_secret_versions_of
 from swarmbus.kit.model.workloads.system_tasks import is_temporary_service, redeclare_system_task
 from swarmbus.kit.state.state import StoreState
-from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_update_op, create
+from swarmbus.kit.state.transaction import BYTES_MAX, Op, build_remove_op, build_update_op, create
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
 
@@ -105,9 +106,20 @@ PAUSED_STATES = {
 
 
 def create_service(
-    view: StoreView, request: CreateServiceRequest, fresh_id: ServiceId, now: float, raft: RaftStatus | None = None
+    view: StoreView,
+    request: CreateServiceRequest,
+    fresh_id: ServiceId,
+    now: float,
+    raft: RaftStatus | None = None,
+    *,
+    is_derived: bool = False,
 ) -> RequestResult:
-    """Return the writes that create a service, or no writes if this request already created it."""
+    """Return the writes that create a service, or no writes if this request already created it.
+
+    ``is_derived`` means that the leader has built the spec from the service's owner.
+    """
+    if not is_derived:
+        check_direct_edit(None, request.spec)
     reject(list_limit_problems(request.spec))
     latest = use_latest_secrets_and_configs(view, request.spec)
     spec = normalize_replicas(with_default_isolation(with_network_ids(view, latest), None), None)
@@ -127,7 +139,12 @@ def create_service(
 
 
 def update_service(
-    view: StoreView, request: UpdateServiceRequest, now: float, raft: RaftStatus | None = None
+    view: StoreView,
+    request: UpdateServiceRequest,
+    now: float,
+    raft: RaftStatus | None = None,
+    *,
+    is_derived: bool = False,
 ) -> RequestResult:
     """Return the writes that replace a service's spec, roll it back, or promote, pause, or resume its update."""
     service = find_service(view, request.service_id)
@@ -140,6 +157,7 @@ def update_service(
     if request.abort:
         check_can_abort(service)
     if request.rollback or request.abort:
+        check_direct_edit(service.spec, service.previous_spec or service.spec)
         fresh = _roll_back_service(view, service, request, now)
     elif request.promote:
         fresh = promote_canary(service, fully=request.promote_fully)
@@ -151,7 +169,9 @@ def update_service(
         if request.spec is None:
             raise InvalidArgument.at("spec", "is required", hint="provide a spec, or request a rollback")
         reject(list_limit_problems(request.spec, service.spec))
-        _check_client_knows_features(service, request.spec, request)
+        if not is_derived:
+            check_direct_edit(service.spec, request.spec)
+            _check_client_knows_features(service, request.spec, request)
         fresh = _apply_new_spec(view, service, request.spec, now, raft)
         _check_retained_label(service.spec, fresh.spec)
         if not request.drops_protections and (removed := list_removed_protections(service.spec, fresh.spec)):
@@ -170,11 +190,12 @@ def update_service(
 
 
 def remove_service(view: StoreView, request: RemoveServiceRequest) -> RequestResult:
-    """Return the write that removes a service. Its tasks are removed afterward."""
+    """Return the writes that remove a service, and an owner that has no other. Its tasks are removed afterward."""
     service = find_service(view, request.service_id)
     if is_retained(service.spec.annotations):
         raise build_retained_error("remove", service.spec.annotations)
-    return build_removal_result(service)
+    owners = filter(None, map(view.resources.get, list_released_owners(view.services.values(), (service,))))
+    return RequestResult(ops=(build_remove_op(service), *map(build_remove_op, owners)), obj=service)
 
 
 def compute_service_status(state: StoreState, service: Service) -> ServiceStatus:

@@ -32,6 +32,7 @@ from swarmbus.kit.model.apps.stored import get_app_name
 from swarmbus.kit.model.ids import ConfigId, NodeId
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Config, LocalVolume, Network, Node, Object, Resource, Secret, Service
+from swarmbus.kit.model.ownership import list_released_owners
 from swarmbus.kit.model.retained_objects import outlives_stack
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
@@ -151,7 +152,9 @@ class StackExpiryLoop:
         services = _find_stack_services(view, expiry)
         found: list[Object] = [*services] or list(_find_unused_stack_objects(view, record, expiry))
         if found:
-            yield _build_removal_step(record, found, "services" if services else "networks, secrets and configs")
+            step = _build_removal_step(record, found, "services" if services else "networks, secrets and configs")
+            owner_ids = list_released_owners(view.services.values(), services[:REMOVED_MAX])
+            yield replace(step, removes=(*step.removes, *filter(None, map(view.resources.get, owner_ids))))
             return
         volumes = [each for each in view.local_volumes.values() if _expires_with_stack(view, record, expiry, each)]
         idle = [each for each in volumes if not _is_volume_in_use(view, each)]

@@ -56,6 +56,7 @@ from swarmbus.kit.model.objects import (
     get_stack_name,
 )
 from swarmbus.kit.model.objects_part import ObjectsPart, get_data_store_name, has_leader_label
+from swarmbus.kit.model.ownership import get_owner_id
 from swarmbus.kit.model.port_protections import keep_protections
 from swarmbus.kit.model.previous_release.version_labels import lists_only_own_images, without_version_labels
 from swarmbus.kit.model.retained_objects import is_retained
@@ -142,6 +143,8 @@ class PermissionCheck:
         records: dict[str, Object] = {}
         grants: tuple[Op, ...] = ()
         for op in result.ops:
+            if isinstance(result.obj, Service) and op.id == get_owner_id(result.obj.spec):
+                continue  # An owner needs the same permission as its service.
             old = state.get(op.table, op.id)
             new = None if op.action is Action.REMOVE else decode_object(op.table, op.object)
             if old is None and isinstance(new, Secret | Config) and new.number > 1:

@@ -28,6 +28,7 @@ from swarmbus.kit.model.networking.port_coverage import UNPUBLISHED_LABEL
 from swarmbus.kit.model.networking.route_costs import DISCOVERY_LABEL
 from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL
 from swarmbus.kit.model.objects import Config
+from swarmbus.kit.model.ownership import OWNER_LABEL
 from swarmbus.kit.model.port_protections import DROP_LABEL
 from swarmbus.kit.model.previous_release.linked_paths import MOVE_LABEL
 from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
@@ -128,6 +129,8 @@ LABELS: Final[Mapping[str, LabelPermissions]] = {
         ),
         removable=True,
     ),
+    # No request can set it directly. The leader sets it in the name of the user who changes the owner.
+    OWNER_LABEL: ON_SERVICES,
     SITE_LABEL: ADMINS_ONLY,
     FORMER_PORTS.label: ADMINS_ONLY,
     RELAY_LABEL: ADMINS_ONLY,
