@@ -30,7 +30,7 @@ from swarmbus.features.databases.core.history_selection import (
 from swarmbus.features.databases.core.remote_copies import CopyTags, format_periods_tag, format_terms
 from swarmbus.features.databases.records import ArchiveOrigin, Engine, Term
 from swarmbus.features.databases.task_contract import Period
-from swarmbus.features.databases.workflows.remote_backup import parse_snapshots
+from swarmbus.features.databases.workflows.downloads import parse_snapshots
 from swarmbus.features.volume_backups.core.branches import Bookmark, Snapshot, group_branches, plan_backup
 from swarmbus.features.volume_backups.core.retention import list_expired_snapshots
 from tests.support.seeds import SEED

@@ -32,7 +32,7 @@ OTHER_PROGRAMS = {
     "features/applications/git/follow/remote.py",
     "features/applications/cluster_builds/dockerfile/buildah.py",
     "features/databases/programs/member/plugin/safeguards.py",
-    "features/databases/workflows/remote_backup.py",
+    "features/databases/workflows/downloads.py",
     "features/recovery/programs/permissions.py",
     "features/swarm_migration/workflows/source.py",
     "operations/packages/downloads.py",

@@ -21,7 +21,8 @@ from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core import cluster_jobs
 from swarmbus.features.volume_backups.core.cluster_coverage import STALE_GRACE_S, get_job_coverage
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterBackupsPart, ClusterDestination, ItemCoverage
+from swarmbus.features.volume_backups.core.cluster_jobs import ClusterBackupsPart, ItemCoverage
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.status import get_backed_up_time, latest_backup_time
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec, VolumeCopy

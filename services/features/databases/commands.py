@@ -1,4 +1,4 @@
-"""Adds ``swarmctl db``."""
+"""Adds ``swarmctl db``, and the command of backup jobs."""
 
 from __future__ import annotations
 
@@ -14,5 +14,6 @@ PART = CommandsPart(
             module=f"{__package__}.cli.db",
         ),
     ),
+    subcommands={"volume": f"{__package__}.cli.backup_job"},
     shortcuts={"db task": f"{__package__}.cli.task"},
 )

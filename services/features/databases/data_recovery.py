@@ -18,7 +18,7 @@ from swarmbus.features.databases.core.recovery_points import RecoveryPoint
 from swarmbus.features.databases.core.remote_copies import RemoteCopy
 from swarmbus.features.databases.core.specs import find_name_problems
 from swarmbus.features.databases.records import Database, Engine
-from swarmbus.features.databases.workflows import recovery, remote_backup
+from swarmbus.features.databases.workflows import downloads, recovery, remote_backup
 from swarmbus.features.databases.workflows.recovery import SavedDatabase
 from swarmbus.features.volume_backups.core.data_items import (
     DataItem,
@@ -181,7 +181,7 @@ class _Search:
         listing = check_listing(await self._reader(source, name + DATABASE_REPOSITORY_SUFFIX))
         if listing.is_partial:
             self._damage = "a snapshot is unreadable, and may be the newest"
-        listed = remote_backup.parse_snapshots(listing.snapshots)
+        listed = downloads.parse_snapshots(listing.snapshots)
         copies = [each for each in listed if recovery_points.can_open(database, server.id, each)]
         if self.at is None and source is self._sources[0] and source.until is not None:
             copies = [each for each in copies if each.at <= source.until] or copies[:1]
@@ -236,8 +236,8 @@ async def recover_database_item(
         return RecoveredItem(as_of=0.0, warnings=details.warnings)
     if (point := details.point) is not None:
         assert item.source is not None, "an item with a copy has a source"
-        repository = remote_backup.open_cluster_repository(item.source, details.copied_as)
-        download = remote_backup.Download(
+        repository = downloads.open_cluster_repository(item.source, details.copied_as)
+        download = downloads.Download(
             repository=repository, snapshot_id=item.snapshot_id, at=point.copy.at, patterns=details.patterns
         )
         copy = (point, download)

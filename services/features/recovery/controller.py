@@ -22,7 +22,8 @@ from swarmbus.features.recovery.core.settings import (
 from swarmbus.features.recovery.grant_sender import GrantSender
 from swarmbus.features.recovery.handlers import register_handlers
 from swarmbus.features.recovery.messages import CONFIRM_LEADERSHIP, SAVE_STATUS, WAIT_FOR_INSPECTION, UploadTurn
-from swarmbus.features.recovery.records import SETTINGS_NAME, STATUS_NAME, Mode, Status, encode_record
+from swarmbus.features.recovery.records import STATUS_NAME, Mode, Status, encode_record
+from swarmbus.features.volume_backups.core.cluster_location import SETTINGS_NAME
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.messages.runner import JobRequest

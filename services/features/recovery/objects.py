@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from swarmbus.features.recovery.records import SECRET_PREFIX, is_recovery_secret_name
+from swarmbus.features.recovery.records import is_recovery_secret_name
 from swarmbus.features.recovery.system_tasks import StateStoreTask
+from swarmbus.features.volume_backups.core.cluster_location import SECRET_PREFIX
 from swarmbus.kit.model.objects_part import ObjectsPart, SystemSecretType
 
 PART: Final = ObjectsPart(

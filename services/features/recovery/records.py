@@ -14,6 +14,13 @@ from typing import Final
 
 import msgspec
 
+from swarmbus.features.volume_backups.core.cluster_location import (
+    ACCESS_SECRET,
+    DATA_KEY_SECRET,
+    SECRET_PREFIX,
+    SETTINGS_NAME,
+    ClusterLocation,
+)
 from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.objects import Extension, Object, Resource, Secret, Service
@@ -27,15 +34,9 @@ RECOVERY_KIND: Final = "swarmbus-recovery"
 RECOVERY_KIND_SPEC: Final = ExtensionSpec(
     annotations=Annotations(name=RECOVERY_KIND), description="cluster backups; see `swarmctl backup status`"
 )
-SETTINGS_NAME: Final = "recovery:settings"
 STATUS_NAME: Final = "recovery:status"
-SECRET_PREFIX: Final = "swarmbus-recovery-"
 MASTER_KEY_SECRET: Final = f"{SECRET_PREFIX}master-key"
 """The secret with the kit's key, with which the leader encrypts the cluster state."""
-DATA_KEY_SECRET: Final = f"{SECRET_PREFIX}data-key"
-"""The secret with the password of the restic repositories."""
-ACCESS_SECRET: Final = f"{SECRET_PREFIX}access"
-"""The secret in whose place each node gets its own ``ClusterAccess``."""
 ACCESS_SECRET_SPEC: Final = SecretSpec(
     annotations=Annotations(name=ACCESS_SECRET, labels={SYSTEM_SECRET_LABEL: ""}), data=b"differs on each node"
 )
@@ -50,27 +51,10 @@ class Mode(StrEnum):
     """Backups were enabled in the cluster whose file ``backup restore`` read. They stay off until a user enables them."""
 
 
-class Predecessor(Value, frozen=True, kw_only=True):
-    """A cluster from whose backups this one was recovered, directly or indirectly."""
-
-    cluster_id: str
-    until: float
-    """The Unix time up to which that cluster's data counts."""
-
-
-class Settings(Value, frozen=True, kw_only=True):
+class Settings(ClusterLocation, frozen=True, kw_only=True):
     mode: Mode
-    to: str
-    """The destination as in the kit, without a cluster ID."""
-    cluster_id: str
     key_id: str
     """Identifies the master key. See ``derive_key_id``."""
-    secrets: dict[str, str] = {}
-    """The names of the secrets with the storage credentials, by variable."""
-    image: str = ""
-    """The runtime with restic."""
-    predecessors: tuple[Predecessor, ...] = ()
-    """Newest first."""
     unrestored: dict[str, str] = {}
     """Maps each item that a recovery didn't restore, as ``KIND NAME``, to the ID of the last cluster that had it."""
     job_overrides: dict[str, JobOverrides] = {}
@@ -81,10 +65,6 @@ class Settings(Value, frozen=True, kw_only=True):
     """Counts the requests to retry a failed upload. Any change of the settings resets the leader's backoff."""
     kit_digest: str = ""
     """Identifies the destination and credentials in the user's kit. See ``derive_kit_digest``."""
-
-    def format_location(self, cluster_id: str = "") -> str:
-        """Return the destination of one cluster's repositories. The default is this cluster."""
-        return f"{self.to.rstrip('/')}/{cluster_id or self.cluster_id}"
 
 
 class UploadStatus(Value, frozen=True, kw_only=True):

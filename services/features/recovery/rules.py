@@ -10,11 +10,8 @@ from swarmbus.dispatcher.core.base.stack_history import RecordedImages
 from swarmbus.features.recovery.core.access import adapt_access_secret
 from swarmbus.features.recovery.core.progress import PROGRESS_NAME, decode_progress
 from swarmbus.features.recovery.core.settings import find_resource, find_settings, read_master_key
-from swarmbus.features.recovery.records import (
-    DATA_KEY_SECRET,
-    MASTER_KEY_SECRET,
-    Mode,
-)
+from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode
+from swarmbus.features.volume_backups.core.cluster_location import DATA_KEY_SECRET
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Resource, Secret
 from swarmbus.kit.state.view import StoreView

@@ -16,9 +16,9 @@ from random import Random
 import pytest
 
 from swarmbus.agent.taskd.processes import find_descendant_pids
-from swarmbus.features.databases import uploads
 from swarmbus.features.databases.core.archive_paths import list_restore_patterns
 from swarmbus.features.databases.core.remote_copies import CopyTags, parse_copy_tags
+from swarmbus.features.databases.programs.archive import uploads
 from swarmbus.features.databases.programs.archive.base_backups import compress_tar, unpack_backup
 from swarmbus.features.databases.programs.archive.files import Archive
 from swarmbus.features.databases.programs.archive.tools import Tools
@@ -480,7 +480,7 @@ def test_restic_snapshots_of_live_archive_are_restorable(lab: Lab) -> None:
     lab.archiver.catch_up()  # The saved copy ends before the last commit.
     tags = CopyTags(engine=Engine.POSTGRES, major_version=18, volume="archive", since=0.0, is_confined=False).format()
     environment = {EXTRA_TAGS: ",".join(tags), "SWARMBUS_RUNTIME_RESTIC": str(lab.server.runtime)}
-    tags += uploads.PART.plan_upload(lab.archiver.volume, environment).tags
+    tags += uploads.plan_upload(lab.archiver.volume, environment).tags
     assert parse_copy_tags(tags).list_periods()[0].start == lab.archiver.manifest.backups[0].finished_at
     patterns = list_restore_patterns(lab.archiver.manifest, None)
     # The base backup finishes segments and moves them, while restic reads.
@@ -505,7 +505,7 @@ def test_fingerprint_ignores_heartbeats_but_no_commit(lab: Lab) -> None:
     tags = CopyTags(engine=Engine.POSTGRES, major_version=18, volume="archive", since=0.0, is_confined=False).format()
 
     def plan_upload() -> UploadPlan:
-        return uploads.PART.plan_upload(lab.archiver.volume, {EXTRA_TAGS: ",".join(tags), SKIP_UNCHANGED: "1"})
+        return uploads.plan_upload(lab.archiver.volume, {EXTRA_TAGS: ",".join(tags), SKIP_UNCHANGED: "1"})
 
     def wait_for_plan(*, is_idle: bool = True) -> UploadPlan:
         now = float(lab.server.query("select extract(epoch from now())"))

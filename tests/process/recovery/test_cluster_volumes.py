@@ -11,7 +11,7 @@ import pytest
 
 from swarmbus.client.client import Client
 from swarmbus.features.volume_backups.core.data_items import RecoveredItem
-from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources
+from swarmbus.features.volume_backups.workflows.cluster_copies import fetch_cluster_sources
 from swarmbus.features.volume_backups.workflows.volume_recovery import list_volume_items, recover_volume
 from swarmbus.kit.model.objects import Object
 from swarmbus.operations.context import CallbackReporter, Context

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from swarmbus.features.recovery.kit_file import read_kit
-from swarmbus.features.recovery.records import MASTER_KEY_SECRET, SECRET_PREFIX
+from swarmbus.features.recovery.records import MASTER_KEY_SECRET
+from swarmbus.features.volume_backups.core.cluster_location import SECRET_PREFIX
 from tests.support.nodes.database_cluster import MARKS, DatabaseCluster, database_cluster
 from tests.support.third_party.database_runtimes import download_restic
 from tests.support.third_party.minio import CREDENTIALS, SECRETS, run_minio

@@ -10,16 +10,18 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases import cluster_backups, uploads
+from swarmbus.features.databases import cluster_backups
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.archive_manifest import FORMAT, MANIFEST_FILE, BaseBackup, Manifest
 from swarmbus.features.databases.core.archive_progress import PROGRESS_FILE, ArchiveProgress, Heartbeat, extend_idle_run
 from swarmbus.features.databases.core.remote_copies import RemoteCopy, build_copy_tags
+from swarmbus.features.databases.programs.archive import uploads
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup, Term
 from swarmbus.features.databases.task_contract import APPEND_DIRECTORY, Period
-from swarmbus.features.databases.workflows import remote_backup, restore_sources
+from swarmbus.features.databases.workflows import downloads, remote_backup, restore_sources
 from swarmbus.features.databases.workflows.status import fetch_statuses
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination, list_wanted_jobs
+from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
 from swarmbus.features.volume_backups.records import EXTRA_TAGS, SKIP_UNCHANGED
 from swarmbus.kit.errors import FailedPrecondition
@@ -101,9 +103,9 @@ def test_restore_of_idle_time_after_last_snapshot_uses_its_end(monkeypatch: pyte
     base = BaseBackup(id="20270101T000000", start_lsn=1, end_lsn=2, finished_at=100.0, size_bytes=1)
     manifest = Manifest(format=FORMAT, major_version=INSTANCE.major_version, backups=(base,))
     reader.__aenter__.return_value = AsyncMock(return_value=msgspec.json.encode(manifest))
-    monkeypatch.setattr(remote_backup, "fetch_cluster_sources", AsyncMock(return_value=sources))
-    monkeypatch.setattr(remote_backup, "list_remote_copies", AsyncMock(return_value=[copy]))
-    monkeypatch.setattr(remote_backup, "open_manifests", lambda *_: reader)
+    monkeypatch.setattr(downloads, "fetch_cluster_sources", AsyncMock(return_value=sources))
+    monkeypatch.setattr(downloads, "list_remote_copies", AsyncMock(return_value=[copy]))
+    monkeypatch.setattr(downloads, "open_manifests", lambda *_: reader)
 
     def resolve(at: float | None) -> float | None:
         request = restore_sources.SourceRequest(source=NAME, name="new", at=at)
@@ -115,13 +117,13 @@ def test_restore_of_idle_time_after_last_snapshot_uses_its_end(monkeypatch: pyte
     sources[0] = replace(sources[0], until=504.0)
     with pytest.raises(FailedPrecondition, match="no complete backup"):
         resolve(400.0)
-    monkeypatch.setattr(remote_backup, "download_copy", AsyncMock())
-    monkeypatch.setattr(remote_backup, "select_download_nodes", lambda nodes, *_: nodes)
-    assert cluster.run(lambda context: remote_backup.download_archive(context, SINGLE, "new", [cluster.server_node]))
-    assert remote_backup.download_copy.call_args.args[1].repository.to == DESTINATION.to
-    remote_backup.list_remote_copies.return_value = []
+    monkeypatch.setattr(downloads, "download_copy", AsyncMock())
+    monkeypatch.setattr(downloads, "select_download_nodes", lambda nodes, *_: nodes)
+    assert cluster.run(lambda context: downloads.download_archive(context, SINGLE, "new", [cluster.server_node]))
+    assert downloads.download_copy.call_args.args[1].repository.to == DESTINATION.to
+    downloads.list_remote_copies.return_value = []
     with pytest.raises(FailedPrecondition, match="has uploaded are missing"):
-        cluster.run(lambda context: remote_backup.download_archive(context, SINGLE, "new", [cluster.server_node]))
+        cluster.run(lambda context: downloads.download_archive(context, SINGLE, "new", [cluster.server_node]))
 
 
 def test_rehearsal_neither_creates_nor_runs_job() -> None:
@@ -151,7 +153,7 @@ def test_outdated_or_malformed_progress_has_no_fingerprint(tmp_path: Path) -> No
     environment, path = {EXTRA_TAGS: ",".join(TAGS.format()), SKIP_UNCHANGED: "1"}, tmp_path / PROGRESS_FILE
 
     def plan_upload() -> tuple[str | None, float | None]:
-        plan = uploads.PART.plan_upload(tmp_path, environment)
+        plan = uploads.plan_upload(tmp_path, environment)
         return plan.fingerprint, plan.as_of
 
     (tmp_path / MANIFEST_FILE).write_bytes(msgspec.json.encode(FULL))
@@ -173,13 +175,13 @@ def test_valkey_fingerprint_ignores_dump_but_no_write_after_it(tmp_path: Path) -
     log = volume / "valkey" / APPEND_DIRECTORY / "appendonly.aof.1.incr.aof"
     log.parent.mkdir(parents=True)
     log.write_text("a")
-    assert uploads.PART.plan_upload(volume, environment).fingerprint is None
+    assert uploads.plan_upload(volume, environment).fingerprint is None
 
     def dump(after_s: float) -> str | None:
         log.parent.with_suffix(".consistent").write_text(str(after_s))
         (tmp_path / HOOK_STARTED_FILE).touch()
         os.utime(tmp_path / HOOK_STARTED_FILE, (0, log.stat().st_ctime + after_s))
-        return uploads.PART.plan_upload(volume, environment).fingerprint
+        return uploads.plan_upload(volume, environment).fingerprint
 
     assert dump(-1) == ""
     assert (first := dump(10)) == dump(300) != ""

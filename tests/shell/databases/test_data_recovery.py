@@ -20,17 +20,17 @@ from swarmbus.features.databases.data_recovery import list_database_items, recov
 from swarmbus.features.databases.records import Database, EmptyOrigin, Operation, Unfinished
 from swarmbus.features.databases.task_contract import UNRECOVERABLE_EXIT_CODE, Period
 from swarmbus.features.databases.workflows import (
+    downloads,
     lifecycle,
     management,
     operations,
     promote,
     recovery,
-    remote_backup,
     removal,
     runtimes,
 )
 from swarmbus.features.volume_backups.core.branches import Snapshot, SnapshotSummary
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import DataItem, ProblemKind, RecoveredItem, RecoverySource
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.workflows import cluster_copies
@@ -88,8 +88,8 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Bucket:
         yield created
 
     created = Bucket()
-    monkeypatch.setattr(cluster_copies, "open_temporary_task", open_task)
-    monkeypatch.setattr(remote_backup, "download_copy", AsyncMock())
+    monkeypatch.setattr(cluster_copies, "open_reader", open_task)
+    monkeypatch.setattr(downloads, "download_copy", AsyncMock())
     monkeypatch.setattr(recovery, "resolve_fork", AsyncMock())
     monkeypatch.setattr(recovery, "read_restored_time", AsyncMock(return_value=None))
     monkeypatch.setattr(recovery, "inspect_copy", AsyncMock(return_value=""))
@@ -263,7 +263,7 @@ def test_recovery_reaches_time_just_before_upgrade_and_warns_without_new_runtime
 def test_second_recovery_starts_database_whose_download_failed(bucket: Bucket) -> None:
     lost, second, third = build_cluster(create("prod")), Cluster(), Cluster()
     bucket.upload(lost)
-    remote_backup.download_copy.side_effect = [FailedPrecondition("the disk is full"), None]
+    downloads.download_copy.side_effect = [FailedPrecondition("the disk is full"), None]
     with pytest.raises(AssertionError, match="the disk is full"):
         recover(second, save(lost), list_items(save(lost))["prod"])
     recover(third, save(second), list_items(save(second), SECOND, FIRST)["prod"])
@@ -361,5 +361,5 @@ def test_recovery_downloads_whole_archive_when_first_restore_fails(
     bucket.upload(lost)
     monkeypatch.setattr(operations, "wait_until_filled", fail_once)
     assert "whole archive" in recover(new, save(lost), list_items(save(lost))["prod"]).result.warnings[0]
-    assert [bool(each.args[1].patterns) for each in remote_backup.download_copy.call_args_list] == [True, False]
+    assert [bool(each.args[1].patterns) for each in downloads.download_copy.call_args_list] == [True, False]
     assert new.describe() == {"prod": "prod x1"}

@@ -33,7 +33,7 @@ from swarmbus.features.databases.records import (
     Unfinished,
 )
 from swarmbus.features.databases.task_contract import PROGRAM, Program
-from swarmbus.features.databases.workflows import availability, changes, lifecycle, remote_backup, removal
+from swarmbus.features.databases.workflows import availability, changes, downloads, lifecycle, remote_backup, removal
 from swarmbus.features.databases.workflows.archiver_moves import (
     MOVE_ARCHIVER,
     SWITCH_ARCHIVE,
@@ -267,9 +267,9 @@ def test_former_name_gives_no_access_to_copies_of_other_instance(monkeypatch: py
     own, foreign = (
         RemoteCopy(snapshot_id=x.name, at=1.0, tags=build_copy_tags(x, (), since=0.0, history="")) for x in (COPY, PROD)
     )
-    monkeypatch.setattr(remote_backup, "list_remote_copies", AsyncMock(return_value=[own, foreign]))
+    monkeypatch.setattr(downloads, "list_remote_copies", AsyncMock(return_value=[own, foreign]))
     cluster = build_cluster(replace(PROD, remote_backup=REMOTE))
-    find = partial(remote_backup.find_copies, database=replace(COPY, former_name="prod"), name="new", only_latest=False)
+    find = partial(downloads.find_copies, database=replace(COPY, former_name="prod"), name="new", only_latest=False)
     assert [list(cluster.run(find, caller=each)) for each in (ADMIN, OPERATOR)] == [[own], []]
 
 

@@ -12,13 +12,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases import uploads
 from swarmbus.features.databases.core import definitions, history
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, BaseBackup, History, Manifest
 from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, format_periods_tag, parse_copy_tags
+from swarmbus.features.databases.programs.archive import uploads
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup, Term
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.databases.workflows import (
+    downloads,
     lifecycle,
     management,
     operations,
@@ -27,8 +28,9 @@ from swarmbus.features.databases.workflows import (
     restore_sources,
 )
 from swarmbus.features.databases.workflows.restore_sources import RestoreSource, SourceRequest
+from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import EXTRA_TAGS
-from swarmbus.features.volume_backups.workflows.jobs import BackupRepository
+from swarmbus.features.volume_backups.workflows.repositories import BackupRepository
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from tests.support.running import run_async
 from tests.unit.databases.test_database_safeguards import Cluster
@@ -59,14 +61,14 @@ def store_copies(monkeypatch: pytest.MonkeyPatch, *manifests: Manifest, tags: Co
     copies = {
         RemoteCopy(snapshot_id=str(n), at=490.0 + n, tags=tags, **fields): each for n, each in enumerate(manifests)
     }
-    repository = remote_backup.Repository("s3://host/bucket", BackupRepository("shop.database", (), ()), "")
+    repository = downloads.Repository("s3://host/bucket", BackupRepository("shop.database", (), ()), "")
 
     @asynccontextmanager
     async def open_manifests(*_: object) -> AsyncIterator[AsyncMock]:
         yield AsyncMock(side_effect=lambda copy: msgspec.json.encode(copies[copy]))
 
-    monkeypatch.setattr(remote_backup, "find_copies", AsyncMock(return_value=dict.fromkeys(copies, repository)))
-    monkeypatch.setattr(remote_backup, "open_manifests", open_manifests)
+    monkeypatch.setattr(downloads, "find_copies", AsyncMock(return_value=dict.fromkeys(copies, repository)))
+    monkeypatch.setattr(downloads, "open_manifests", open_manifests)
 
 
 def resolve(*databases: Database, at: float | None, instance: str = "") -> RestoreSource:
@@ -167,24 +169,22 @@ def test_periods_of_name_exclude_time_under_other_name() -> None:
 def test_job_uploads_only_archive_with_base_backup(tmp_path: Path) -> None:
     tags, manifest = replace(TAGS, is_confined=True).format(), tmp_path / MANIFEST_FILE
     environment = {EXTRA_TAGS: ",".join(tags)}
-    assert uploads.PART.plan_upload(tmp_path, {}) is None
-    assert uploads.PART.plan_upload(tmp_path, environment).skip_reason
+    assert uploads.plan_upload(tmp_path, {}) == UploadPlan()
+    assert uploads.plan_upload(tmp_path, environment).skip_reason
     manifest.write_bytes(msgspec.json.encode(EMPTY))
-    assert uploads.PART.plan_upload(tmp_path, environment).skip_reason
+    assert uploads.plan_upload(tmp_path, environment).skip_reason
     manifest.write_bytes(msgspec.json.encode(FULL))
-    assert (
-        parse_copy_tags([*tags, *uploads.PART.plan_upload(tmp_path, environment).tags]).list_periods()[0].start == 100
-    )
+    assert parse_copy_tags([*tags, *uploads.plan_upload(tmp_path, environment).tags]).list_periods()[0].start == 100
     manifest.unlink()
     os.mkfifo(manifest)
     with pytest.raises(DataLoss, match="not a regular file"):
-        uploads.PART.plan_upload(tmp_path, environment)
+        uploads.plan_upload(tmp_path, environment)
 
 
 def test_unusable_backup_destination_is_rejected_and_key_is_retained(monkeypatch: pytest.MonkeyPatch) -> None:
     image = f"127.0.0.1:4250/swarmbus-runtimes/postgres:18@sha256:{'0' * 64}"
-    monkeypatch.setattr(remote_backup, "_ensure_restic", AsyncMock(return_value=image))
-    monkeypatch.setattr(remote_backup, "run_temporary_task", AsyncMock(side_effect=FailedPrecondition("access denied")))
+    monkeypatch.setattr(remote_backup, "ensure_restic", AsyncMock(return_value=image))
+    monkeypatch.setattr(remote_backup, "open_reader", Mock(side_effect=FailedPrecondition("access denied")))
     cluster, new = Cluster(), replace(SHOP, remote_backup=RemoteBackup(to="s3://storage.example/bucket"))
     cluster.run(lambda context: management.check_settings(context, new, SHOP, is_plan=True))
     with pytest.raises(FailedPrecondition, match="access denied"):
@@ -218,21 +218,21 @@ def test_failed_remote_restore_suggests_whole_copy_and_later_copy(monkeypatch: p
 def test_move_downloads_copy_to_able_node_once_resolved_branch_has_expired(monkeypatch: pytest.MonkeyPatch) -> None:
     context = AsyncMock(output=Mock())
     context.list_nodes.return_value = [Mock(id="unable"), Mock(id="able")]
-    monkeypatch.setattr(remote_backup, "download_copy", AsyncMock())
+    monkeypatch.setattr(downloads, "download_copy", AsyncMock())
     job = Mock(job_status=None)
     job.spec.task.copies.name = TAGS.volume
-    monkeypatch.setattr(remote_backup, "_find_job", AsyncMock(return_value=job))
-    monkeypatch.setattr(remote_backup, "get_job_settings", lambda _: RemoteBackup(to="s3://host/bucket"))
-    monkeypatch.setattr(remote_backup.jobs, "get_job_repository", Mock())
+    monkeypatch.setattr(remote_backup, "find_job", AsyncMock(return_value=job))
+    monkeypatch.setattr(downloads, "get_job_settings", lambda _: RemoteBackup(to="s3://host/bucket"))
+    monkeypatch.setattr(downloads.jobs, "get_job_repository", Mock())
 
     def download(periods: str, is_superseded: bool) -> bool:
         rival = RemoteCopy(snapshot_id="0", at=100, tags=TAGS, is_superseded=is_superseded)
         newest = RemoteCopy(snapshot_id="1", at=900, tags=replace(TAGS, periods=periods), branch="b", branched_at=200)
-        monkeypatch.setattr(remote_backup, "list_remote_copies", AsyncMock(return_value=[rival, newest]))
-        return run_async(remote_backup.download_archive(context, SHOP, "download", ("able",)))
+        monkeypatch.setattr(downloads, "list_remote_copies", AsyncMock(return_value=[rival, newest]))
+        return run_async(downloads.download_archive(context, SHOP, "download", ("able",)))
 
     assert download("300-900", is_superseded=True)
-    assert remote_backup.download_copy.call_args.args[-1] == ["node.id!=unable"]
+    assert downloads.download_copy.call_args.args[-1] == ["node.id!=unable"]
     for doubtful in (("150-900", True), ("300-900", False)):
         with pytest.raises(FailedPrecondition, match="several branches"):
             download(*doubtful)
@@ -246,8 +246,8 @@ def test_restore_offers_each_side_of_rollback_once(monkeypatch: pytest.MonkeyPat
         RemoteCopy(snapshot_id="1" * 64, at=800, tags=tags, branch="a"),
         RemoteCopy(snapshot_id="2" * 64, at=900, tags=tags, branch="b", forked_at=600, branched_at=900),
     )
-    repository = remote_backup.Repository("s3://host/bucket", BackupRepository("shop.database", (), ()), "")
-    monkeypatch.setattr(remote_backup, "find_copies", AsyncMock(return_value=dict.fromkeys(copies, repository)))
+    repository = downloads.Repository("s3://host/bucket", BackupRepository("shop.database", (), ()), "")
+    monkeypatch.setattr(downloads, "find_copies", AsyncMock(return_value=dict.fromkeys(copies, repository)))
     monkeypatch.setattr(remote_backup, "reveal_branch", AsyncMock(return_value=is_checked))
     with pytest.raises(FailedPrecondition, match="several branches") as raised:
         resolve(replace(SHOP, remote_backup=RemoteBackup(to=repository.to)), at=700.0)

@@ -14,10 +14,11 @@ from swarmbus.client.client import Client
 from swarmbus.features.recovery.core.settings import find_settings, read_master_key
 from swarmbus.features.recovery.handlers import register_handlers
 from swarmbus.features.recovery.kit_file import read_kit, write_kit
-from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode, Predecessor
+from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode
 from swarmbus.features.recovery.workflows import enable
 from swarmbus.features.recovery.workflows.settings import write_settings
 from swarmbus.features.recovery.workflows.state_store import DestinationUnreachable
+from swarmbus.features.volume_backups.core.cluster_location import Predecessor
 from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.objects import Object, Secret

@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.recovery.core.progress import Progress, RecoveryRequest, check_same_recovery, encode_progress
 from swarmbus.features.recovery.kit_file import Kit, format_kit
-from swarmbus.features.recovery.records import Predecessor
 from swarmbus.features.recovery.rules import PART
 from swarmbus.features.recovery.workflows.recover_checks import find_certificate_problem, request_site, verify_services
+from swarmbus.features.volume_backups.core.cluster_location import Predecessor
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Endpoint, Node, NodeStatus, Resource, Service

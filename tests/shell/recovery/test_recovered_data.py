@@ -12,11 +12,13 @@ from swarmbus import restore_volume
 from swarmbus.features.recovery.core.catalog import SavedCluster, StateVersion, select_cluster
 from swarmbus.features.recovery.core.progress import RecoveryRequest
 from swarmbus.features.recovery.core.settings import find_settings
-from swarmbus.features.recovery.records import DATA_KEY_SECRET, Mode, Predecessor
+from swarmbus.features.recovery.records import Mode
 from swarmbus.features.recovery.workflows import settings
+from swarmbus.features.volume_backups.core.cluster_location import DATA_KEY_SECRET, Predecessor
 from swarmbus.features.volume_backups.core.listings import ListingFailure
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, SnapshotSelector
 from swarmbus.features.volume_backups.programs.restoring import find_matching_snapshot
+from swarmbus.features.volume_backups.workflows.cluster_copies import get_destination
 from swarmbus.kit.model.objects import Config, Extension, LocalVolume, SavedVolume, Secret
 from swarmbus.kit.model.security.users import KIND_SPEC, is_user_resource
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, SecretSpec
@@ -77,7 +79,7 @@ class NewCluster(Cluster):
         objects = tuple(each for each in state.objects if has_pin or not isinstance(each, LocalVolume))
         objects += tuple(filter(is_user_resource, self.lost.state.resources.values()))
         fakes = {
-            "get_destination": settings.get_destination,
+            "get_destination": get_destination,
             "load_state": AsyncMock(return_value=replace(state, objects=objects)),
         }
         return run_recovery(self.lost, "lost", self, RecoveryRequest(at=at), **fakes)
@@ -164,5 +166,5 @@ def test_recovery_needs_choice_when_original_uploaded_data_after_trial(
     )
     new.lost.run(lambda context: settings.write_settings(context, saved))
     fakes = {"list_clusters": AsyncMock(return_value=[original, trial]), "select_cluster": select_cluster}
-    error = run_recovery(new.lost, "", new, get_destination=settings.get_destination, **fakes)
+    error = run_recovery(new.lost, "", new, get_destination=get_destination, **fakes)
     assert ("--cluster" in error, new.restored) == (needs_choice, [] if needs_choice else [30])

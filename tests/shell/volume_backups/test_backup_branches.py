@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, build_snapshot_selector
-from swarmbus.features.volume_backups.programs import restoring, uploading
+from swarmbus.features.volume_backups.programs import restoring
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import KEEP_CURRENT, RESTORED_PATHS
 from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot, reports_branch_choices
@@ -89,13 +89,13 @@ def test_always_empty_volume_keeps_its_branch_without_extended_attributes(
 
 def test_upload_plan_and_partial_restore(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     plans = UploadPlan(skip_reason="no base backup"), UploadPlan(tags=("covers=1-2",))
-    monkeypatch.setattr(uploading, "plan_upload", Mock(side_effect=plans))
+    plan_upload = Mock(side_effect=plans)
     for name in ("wal/1A", "wal/1C", "base/1/table", "base/2/table"):
         (job.volume / name).parent.mkdir(parents=True, exist_ok=True)
         (job.volume / name).write_text(name)
-    assert job.save() is None
+    assert job.save(plan_upload=plan_upload) is None
     assert not job.stored_ids()
-    saved = job.save()
+    saved = job.save(plan_upload=plan_upload)
     assert saved.id in job.run_restic("snapshots", "--json", "--tag", "covers=1-2")
     assert restoring.read_snapshot_file(job.repository(), saved.id, "wal/1C") == "wal/1C"
     monkeypatch.setenv(RESTORED_PATHS, "table\nwal/?[AB]*\nbase/2\nmissing")

@@ -74,10 +74,10 @@ class Job:
         }
         return restic.ResticRepository("data", "n2:/backups", self.store.server_port, environment, stall_s)
 
-    def save(self, *keep: str, node: str = "n1", weeks_later: int = 0) -> SavedVolume:
+    def save(self, *keep: str, node: str = "n1", weeks_later: int = 0, **options: object) -> SavedVolume:
         (self.base_dir / MESSAGE_FILE).unlink(missing_ok=True)
         now = time.time() + weeks_later * WEEK_S
-        return uploading.back_up_volume(self.repository(node), self.volume, keep, now, is_quiesced=True)
+        return uploading.back_up_volume(self.repository(node), self.volume, keep, now, is_quiesced=True, **options)
 
     def command(self, *arguments: str) -> list[str]:
         """Return a restic command that opens the repository's directory, as an administrator would."""

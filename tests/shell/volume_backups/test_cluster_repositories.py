@@ -22,6 +22,7 @@ import pytest
 from swarmbus.agent.shell.unchanged_volumes import fingerprint_tree
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE
 from swarmbus.features.databases.core.archive_progress import PROGRESS_FILE, ArchiveProgress
+from swarmbus.features.databases.programs.archive import uploads
 from swarmbus.features.databases.task_contract import Period
 from swarmbus.features.recovery.core.store_service import Verify
 from swarmbus.features.recovery.programs import inspection
@@ -30,7 +31,7 @@ from swarmbus.features.volume_backups.core.retention import list_expired_snapsho
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION
 from swarmbus.features.volume_backups.programs import restic, restoring, uploading
 from swarmbus.features.volume_backups.programs.change_detection import settle_timestamps
-from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
+from swarmbus.features.volume_backups.programs.upload_plans import PlanUpload, UploadPlan
 from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
     CONSISTENT,
@@ -77,13 +78,20 @@ def use_user_job(job: Job) -> Iterator[None]:
     key.rename(job.base_dir / "secrets" / RECOVERY_KEY)
 
 
-def save(job: Job, later_s: float = 0.0) -> list[str]:
+def save(job: Job, later_s: float = 0.0, plan_upload: PlanUpload = uploads.plan_upload) -> list[str]:
     """Run the job on a volume that is in use, and return its requests."""
     requests: list[str] = []
     job.store.on_request = requests.append
     for name in (MESSAGE_FILE, "saved"):
         (job.base_dir / name).unlink(missing_ok=True)
-    uploading.back_up_volume(job.repository(), job.volume, CLUSTER_RETENTION, time.time() + later_s, is_quiesced=False)
+    uploading.back_up_volume(
+        job.repository(),
+        job.volume,
+        CLUSTER_RETENTION,
+        time.time() + later_s,
+        is_quiesced=False,
+        plan_upload=plan_upload,
+    )
     return requests
 
 
@@ -158,12 +166,11 @@ def test_unchanged_volume_hides_no_failure_or_warning(job: Job, monkeypatch: pyt
     assert not job.message()
 
 
-def test_upload_plan_replaces_fingerprint_and_time(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
-    for as_of, (fingerprint, uploads) in enumerate((("a", True), ("a", False), ("", True), ("", True))):
+def test_upload_plan_replaces_fingerprint_and_time(job: Job) -> None:
+    for as_of, (fingerprint, is_uploaded) in enumerate((("a", True), ("a", False), ("", True), ("", True))):
         plan = UploadPlan(fingerprint=fingerprint, as_of=as_of)
-        monkeypatch.setattr(uploading, "plan_upload", Mock(return_value=plan))
         (job.volume / "heartbeat").write_text(str(as_of))
-        assert bool(save(job)) == uploads
+        assert bool(save(job, plan_upload=Mock(return_value=plan))) == is_uploaded
         assert msgspec.json.decode((job.base_dir / "saved").read_bytes(), type=list[SavedVolume])[-1].at == as_of
 
 

@@ -17,7 +17,7 @@ from swarmbus.features.recovery.messages import KitSecrets
 from swarmbus.features.recovery.records import Mode, Settings, Status
 from swarmbus.features.recovery.workflows.inspector import Inspector
 from swarmbus.features.recovery.workflows.uploader import Uploader
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import LogStream, TaskState

@@ -14,7 +14,8 @@ from swarmbus.agent.core.blob_cleanup import Deletion
 from swarmbus.agent.shell.blob_files import BlobFiles
 from swarmbus.client.build import service_spec
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
-from swarmbus.features.volume_backups.workflows.jobs import BackupRepository, build_restore_job_spec
+from swarmbus.features.volume_backups.workflows.jobs import build_restore_job_spec
+from swarmbus.features.volume_backups.workflows.repositories import BackupRepository
 from swarmbus.features.volume_backups.workflows.restore import BackupSelection, finish_restore, start_restore
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import CallerInfo, Filters

@@ -26,7 +26,7 @@ from swarmbus.features.databases.records import (
 )
 from swarmbus.features.databases.runtimes.catalog import read_lock
 from swarmbus.features.databases.task_contract import Period
-from swarmbus.features.databases.workflows import lifecycle, management, remote_backup, runtimes
+from swarmbus.features.databases.workflows import downloads, lifecycle, management, remote_backup, runtimes
 from swarmbus.features.databases.workflows.expiry import record_expiry
 from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
@@ -232,11 +232,11 @@ def test_confined_databases_without_stack_share_runtime() -> None:
 def test_restore_and_update_upload_runtime_of_existing_backup_job(monkeypatch: pytest.MonkeyPatch) -> None:
     lost, uploaded = (f"127.0.0.1:4250/swarmbus-runtimes/valkey:9@sha256:{digit * 64}" for digit in "01")
     monkeypatch.setattr(remote_backup, "ensure_runtime_image", AsyncMock(side_effect=[lost, uploaded, uploaded]))
-    monkeypatch.setattr(remote_backup, "list_remote_copies", listing := AsyncMock(return_value=[]))
+    monkeypatch.setattr(downloads, "list_remote_copies", listing := AsyncMock(return_value=[]))
     cluster, database = Cluster(), replace(DATABASE, remote_backup=RemoteBackup(to="s3://storage.example/bucket"))
     cluster.add(database)
     cluster.run(lambda context: remote_backup.apply_backups(context, database))
-    cluster.run(lambda context: remote_backup.find_copies(context, database, "new", only_latest=True))
+    cluster.run(lambda context: downloads.find_copies(context, database, "new", only_latest=True))
     assert listing.await_args.args[1].image == uploaded
     cluster.run(lambda context: remote_backup.apply_backups(context, database))
     (job,) = (each for each in cluster.state.services.values() if each.spec.task.copies)

@@ -13,7 +13,8 @@ from swarmbus.cli.subcommands.events import is_routine_run
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.volume_backups.core.branches import Lineage, Snapshot
 from swarmbus.features.volume_backups.core.cluster_coverage import list_coverage
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination, list_plain_volumes, list_wanted_jobs
+from swarmbus.features.volume_backups.core.cluster_jobs import list_plain_volumes, list_wanted_jobs
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import ProblemKind, RecoverySource
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector

@@ -17,7 +17,8 @@ from swarmbus.dispatcher.core.local_volumes.requests import abandon_volume, volu
 from swarmbus.dispatcher.core.sessions.assignments import _build_assigned_task
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, SnapshotSelector
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE
-from swarmbus.features.volume_backups.workflows.jobs import BackupRepository, build_restore_job_spec
+from swarmbus.features.volume_backups.workflows.jobs import build_restore_job_spec
+from swarmbus.features.volume_backups.workflows.repositories import BackupRepository
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import DepartRequest
 from swarmbus.kit.messages.session import ReportVolumes, VolumePin

@@ -22,7 +22,7 @@ from swarmbus.features.databases.core.service_keys import DEFINITION
 from swarmbus.features.databases.core.task_output import parse_summary
 from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.task_contract import STATUS_FILE, Program
-from swarmbus.features.databases.workflows import lifecycle, remote_backup, removal
+from swarmbus.features.databases.workflows import downloads, lifecycle, remote_backup, removal
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
@@ -73,10 +73,10 @@ async def _prepare(context: Context, request: ArchiveRequest, journal: Journal[M
     targets = [each for each in able if each != avoided]
     try:
         async with asyncio.timeout(DOWNLOAD_TIMEOUT_S):
-            has_copy = await remote_backup.download_archive(context, database, saved.download, targets)
+            has_copy = await downloads.download_archive(context, database, saved.download, targets)
     except (FailedPrecondition, DeadlineExceeded, TimeoutError) as error:
         journal.warn(f"the new archive starts empty: {str(error) or 'the download took too long'}")
-        await remote_backup.cancel_download(context, saved.download)
+        await downloads.cancel_download(context, saved.download)
         has_copy = False
     # An empty archive gets another name, so that it never finds a part of the download.
     empty = replace(saved, archive=_name_archive(database), avoided_node_id=avoided)
@@ -148,7 +148,7 @@ async def _discard_download(context: Context, _request: ArchiveRequest, journal:
     """Delete the download unless it has become an archive, which a promotion may since have given another name."""
     archives = {each.instance.archive_volume for each in await lifecycle.list_databases(context)}
     if journal.checkpoint is not None and journal.checkpoint.download not in archives:
-        await remote_backup.remove_download(context, journal.checkpoint.download)
+        await downloads.remove_download(context, journal.checkpoint.download)
 
 
 async def _expire(context: Context, request: ArchiveRequest, _journal: Journal[None]) -> None:

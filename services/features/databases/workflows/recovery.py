@@ -25,9 +25,9 @@ from swarmbus.features.databases.core.placement import check_high_availability, 
 from swarmbus.features.databases.core.recovery_points import RecoveryPoint, define_recovered, map_runtimes
 from swarmbus.features.databases.records import ArchiveOrigin, Database, EmptyOrigin, Engine, Origin
 from swarmbus.features.databases.task_contract import UNRECOVERABLE_EXIT_CODE
-from swarmbus.features.databases.workflows import lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows import downloads, lifecycle, operations, remote_backup, removal
 from swarmbus.features.databases.workflows.differences import inspect_copy
-from swarmbus.features.databases.workflows.remote_backup import Download
+from swarmbus.features.databases.workflows.downloads import Download
 from swarmbus.features.databases.workflows.restore import read_restored_time
 from swarmbus.features.databases.workflows.restore_sources import resolve_fork
 from swarmbus.features.databases.workflows.runtimes import reuse_images
@@ -241,8 +241,8 @@ class _Recovery:
         return ArchiveOrigin(archive_volume=definitions.get_download_volume(self.database.name, token), at=at)
 
     async def _download(self, download: Download, volume: str) -> None:
-        await remote_backup.remove_download(self.context, volume)
-        await remote_backup.download_copy(self.context, download, volume, [f"node.id=={self.node_id}"])
+        await downloads.remove_download(self.context, volume)
+        await downloads.download_copy(self.context, download, volume, [f"node.id=={self.node_id}"])
 
     async def _store_server(self, database: Database, origin: Origin | None = None) -> None:
         """Store the server with the saved image and the adapted reservation, both of which ``apply_database`` replaces."""

@@ -1,4 +1,4 @@
-"""Copies a database's archive to S3 or SFTP, backs up Valkey's volume, and downloads both again.
+"""Maintains and runs the job that copies a database's archive to S3 or SFTP, or that backs up Valkey's volume.
 
 These are ordinary volume backups. A database can also have a cluster job, which only the leader creates and removes
 (``cluster_backups.py``).
@@ -18,21 +18,15 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Iterable, Sequence
 from functools import partial
-from itertools import product
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
 from swarmbus.client.build import service_spec
-from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE
-from swarmbus.features.databases.core.history import get_backed_up_volume, is_same_instance, read_terms
-from swarmbus.features.databases.core.history_selection import is_only_history
-from swarmbus.features.databases.core.placement import select_download_nodes
-from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, build_copy_tags, parse_copy_tags
-from swarmbus.features.databases.core.specs import find_name_problems
+from swarmbus.features.databases.core.history import get_backed_up_volume, read_terms
+from swarmbus.features.databases.core.remote_copies import CopyTags, build_copy_tags, parse_copy_tags
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import PROGRAM, Program
@@ -40,35 +34,27 @@ from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.runtimes import ensure_runtime_image
 from swarmbus.features.volume_backups import records
-from swarmbus.features.volume_backups.core import snapshot_selection
-from swarmbus.features.volume_backups.core.branches import Snapshot, group_branches
-from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot as DamagedSnapshot
-from swarmbus.features.volume_backups.core.data_items import RecoverySource
-from swarmbus.features.volume_backups.core.listings import INSPECT_REPOSITORY, PROBE, READ_SNAPSHOT_FILE, ListingFailure
+from swarmbus.features.volume_backups.core.listings import PROBE
 from swarmbus.features.volume_backups.spec import destinations
 from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_restic_variable_name
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, Backup, BackupStore, is_cluster_job
-from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot
-from swarmbus.features.volume_backups.workflows import jobs, restore
+from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job
+from swarmbus.features.volume_backups.workflows import jobs, repositories
 from swarmbus.features.volume_backups.workflows.backup import wait_for_run
-from swarmbus.features.volume_backups.workflows.cluster_copies import get_source_repository, names_cluster_destination
-from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources
+from swarmbus.features.volume_backups.workflows.repositories import open_reader
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service, format_node_name
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
-from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.spec_edits import replace_container, replace_task
 from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.remedy import swarmctl
-from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
 from swarmbus.kit.model.text import parse_assignments
-from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations import system_services
@@ -77,10 +63,6 @@ from swarmbus.operations.local_volumes import find_pinned_copy
 from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.stored.kinds import report_warning
 from swarmbus.operations.system_services import remove_service_if_exists
-from swarmbus.operations.temporary_tasks import (
-    open_temporary_task,
-    run_temporary_task,
-)
 
 SCHEDULE: Final = "*/5 * * * *"
 VALKEY_SCHEDULE: Final = "0 * * * *"
@@ -89,42 +71,10 @@ RETENTION: Final = "7d"
 """Every snapshot of the last day, and one for each of seven days."""
 BACKUP_WAIT_S: Final = 60.0
 """The longest that a command waits for a backup of Valkey that is in progress."""
-_MISSING_FILE: Final = "not found in snapshot"
 _DESTINATION_HINT: Final = "use s3://BUCKET/PATH, s3://HOST/BUCKET, or sftp://USER@HOST/DIRECTORY"
 _VALKEY_HOOKS: Final = BackupOptions(
     before=" ".join((*PROGRAM, Program.WRITE_COPY)), after=" ".join((*PROGRAM, Program.REMOVE_COPY))
 )
-
-
-class Repository(NamedTuple):
-    """The backups of one database name at a destination."""
-
-    to: str
-    source: jobs.BackupRepository
-    image: str
-    """The runtime with restic."""
-
-    def belongs_to(self, name: str) -> bool:
-        return self.source.repository == _name_repository(name)
-
-
-class Download(Value, frozen=True, kw_only=True):
-    repository: Repository
-    snapshot_id: str
-    at: float
-    patterns: tuple[str, ...] = ()
-    """The files that the restore needs, or none for the whole snapshot."""
-    is_compressed: bool = False
-    """Unused. The operations of 0.5.0 have it."""
-
-
-def parse_restore_time(text: str, now: float) -> float:
-    """Return the Unix time for a value of ``--at``, in the formats of ``volume restore``. Raises InvalidArgument."""
-    at = snapshot_selection.parse_time(text.strip(), now)
-    if at is None:
-        hint = "use a time such as '2026-12-21 14:30:05 Europe/Berlin', or an age such as '10 minutes ago' or 3h"
-        raise InvalidArgument.at("--at", "must be a time", text, hint)
-    return at
 
 
 async def check_remote_backup(context: Context, remote: RemoteBackup, path: str = "--backup-to") -> None:
@@ -152,19 +102,16 @@ async def probe_destination(context: Context, database: Database, existing: Data
         return
     if await _is_rehearsal(context):  # ``apply_backups`` warns that the database gets no job.
         return
-    if outage := _describe_destination_outage(remote.to, await context.list_nodes()):
+    if outage := describe_destination_outage(remote.to, await context.list_nodes()):
         raise FailedPrecondition(f"cannot back up to {remote.to}: {outage}")
-    destination = destinations.parse_destination(remote.to, "--backup-to")
-    image = await _ensure_restic(context, database.engine, database.instance.major_version)
+    image = await ensure_restic(context, database.engine, database.instance.major_version)
     had_key = bool(await context.client.secrets.list(Filters(names=(records.KEY,))))
-    given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=True)
-    where = await jobs.prepare_destination_args(context, remote.to, destination, given)
-    source = jobs.BackupRepository(_name_repository(database.name), where, tuple(given))
-    spec = _build_reader(Repository(remote.to, source, image), database.name)
+    source = await repositories.open_repository(
+        context, name_repository(database.name), remote.to, remote.secrets, creates_key=True, image=image
+    )
     try:
-        await run_temporary_task(
-            context, spec, PROBE.with_arguments(source.repository, *where), f"back up to {remote.to}"
-        )
+        async with open_reader(context, source, database.name, f"back up to {remote.to}") as task:
+            await task.call(PROBE.with_arguments(*source.arguments))
     except FailedPrecondition as error:
         error.add_note("the database was not changed: check the destination and its --backup-secret values")
         if not had_key:  # The new key stays, because the probe may have created a repository with it.
@@ -215,7 +162,7 @@ async def remove_backups(context: Context, name: str) -> None:
 
 async def report_cluster_copy(context: Context, database: Database) -> None:
     """Print how to restore a database that is about to be removed, if the cluster's destination has it."""
-    job = await _find_job(context, database, is_cluster=True)
+    job = await find_job(context, database, is_cluster=True)
     if job is not None and job.job_status is not None and job.job_status.saved:
         name, stack = database.name, ("--stack", database.stack) if database.stack else ()
         command = swarmctl("db restore", name, "--from", records.CLUSTER_DESTINATION, "--as", name, *stack)
@@ -224,7 +171,7 @@ async def report_cluster_copy(context: Context, database: Database) -> None:
 
 async def start_first_backup(context: Context, database: Database) -> None:
     """Run the backup job of a Valkey if it has never run, without waiting for it. The server must be ready."""
-    job = await _find_job(context, database) if database.engine is Engine.VALKEY else None
+    job = await find_job(context, database) if database.engine is Engine.VALKEY else None
     if job is None or job.spec.task.force_update or (job.job_status is not None and job.job_status.saved):
         return
     try:
@@ -240,7 +187,7 @@ async def wait_for_backup(context: Context, database: Database) -> None:
     Without the server, the job would hold the volume while it retries its ``after`` hook.
     """
     if database.engine is Engine.VALKEY:
-        await _wait_for_job(context, database, await _find_job(context, database))
+        await _wait_for_job(context, database, await find_job(context, database))
 
 
 async def _wait_for_job(context: Context, database: Database, job: Service | None) -> None:
@@ -264,14 +211,14 @@ async def back_up_now(context: Context, database: Database) -> bool:
 
     Raises FailedPrecondition if an attempt fails.
     """
-    if job := await _find_job(context, database) or await _find_job(context, database, is_cluster=True):
+    if job := await find_job(context, database) or await find_job(context, database, is_cluster=True):
         await _run_job(context, database, job)
     return job is not None
 
 
 async def back_up_everywhere(context: Context, database: Database) -> bool:
     """Like ``back_up_now``, but run both jobs, even if the first one fails."""
-    found = [job for each in (False, True) if (job := await _find_job(context, database, is_cluster=each))]
+    found = [job for each in (False, True) if (job := await find_job(context, database, is_cluster=each))]
     if database.engine is Engine.VALKEY:
         await _reject_rehearsal(context, database)
     errors = []
@@ -305,7 +252,7 @@ async def _reject_rehearsal(context: Context, database: Database) -> None:
 async def _run_job(context: Context, database: Database, job: Service) -> None:
     await _reject_rehearsal(context, database)
     to = get_job_settings(job.spec).to
-    if outage := _describe_destination_outage(to, await context.list_nodes()):
+    if outage := describe_destination_outage(to, await context.list_nodes()):
         raise FailedPrecondition(
             f"cannot back up {database.name} to {to}: {outage}",
             hint=f"to use another destination, run `swarmctl db update {database.name} --backup-to DESTINATION`",
@@ -332,7 +279,7 @@ async def reveal_branch(context: Context, database: Database) -> bool:
     """Run a database's job, and return False if it fails. A rolled-back disk starts a branch with its next snapshot."""
     if await _is_rehearsal(context):
         return True
-    job = await _find_job(context, database) or await _find_job(context, database, is_cluster=True)
+    job = await find_job(context, database) or await find_job(context, database, is_cluster=True)
     try:
         async with asyncio.timeout(BACKUP_WAIT_S):
             await _wait_for_job(context, database, job)  # A new run would interrupt a long upload.
@@ -353,289 +300,21 @@ async def list_job_histories(context: Context, name: str) -> set[str]:
     return {tags.history for each in list_jobs(services, name) if (tags := _read_tags(each.spec))} | servers
 
 
-async def find_copies(
-    context: Context, database: Database, name: str, *, only_latest: bool
-) -> dict[RemoteCopy, Repository]:
-    """Return the snapshots that a user may restore a database from, as the new database ``name``.
-
-    A promotion leaves snapshots under the former name, and can give Valkey's job another node's store. With
-    ``only_latest``, those are read only if the current job has no snapshot of the instance.
-    """
-    if not await context.is_admin():
-        return {}
-    volume, found = get_backed_up_volume(database), dict[RemoteCopy, Repository]()
-    await wait_for_backup(context, database)
-    job, nodes = await _find_job(context, database), await context.list_nodes()
-    failure: FailedPrecondition | None = None
-
-    async def add_copies(repository: Repository, until: float | None = None) -> bool:
-        """Return whether the repository has a snapshot of the current instance."""
-        copies = [x for x in await _list_if_available(context, repository, name) if until is None or x.at <= until]
-        # An operator can write the former name, so it must not give access to another instance's snapshots.
-        is_own = repository.belongs_to(database.name)
-        found.update({each: repository for each in copies if is_own or is_same_instance(each.tags.volume, volume)})
-        return any(each.tags.volume == volume for each in copies)
-
-    names = filter(None, (database.name, get_former_name(database)))
-    for source, known_as in product(await fetch_cluster_sources(context), names):
-        try:
-            if await add_copies(open_cluster_repository(source, known_as), source.until) and only_latest:
-                break
-        except FailedPrecondition as error:
-            failure = error
-            break
-    has_cluster_copy = any(each.tags.volume == volume for each in found)
-    for repository in await _list_repositories(context, database, nodes):
-        is_current = job is not None and repository.source == jobs.get_job_repository(job)
-        try:
-            if await add_copies(repository) and only_latest and is_current:
-                break
-        except FailedPrecondition as error:
-            if is_current and not has_cluster_copy:
-                raise
-            report_warning(context, f"the restore may miss a later backup: {error}")
-    if failure is not None:
-        if not found:
-            raise failure
-        report_warning(context, f"the restore may miss a later backup: {failure}")
-    cluster_job = await _find_job(context, database, is_cluster=True)
-    return {_with_idle_time(copy, cluster_job): repository for copy, repository in found.items()}
-
-
-async def _list_if_available(context: Context, repository: Repository, name: str) -> list[RemoteCopy]:
-    """Like ``list_remote_copies``, but don't wait for a destination whose node is unavailable."""
-    if outage := _describe_destination_outage(repository.to, await context.list_nodes()):
-        raise FailedPrecondition(f"cannot read {repository.to}: {outage}")
-    return await list_remote_copies(context, repository, name)
-
-
-def _with_idle_time(copy: RemoteCopy, cluster_job: Service | None) -> RemoteCopy:
-    saved = cluster_job.job_status.saved if cluster_job and cluster_job.job_status else ()
-    return replace(copy, unchanged_until=saved[-1].at) if saved and copy.snapshot_id.startswith(saved[-1].id) else copy
-
-
-def open_cluster_repository(source: RecoverySource, name: str) -> Repository:
-    destination = source.destination
-    return Repository(destination.to, get_source_repository(source, _name_repository(name)), destination.image)
-
-
-def get_former_name(database: Database) -> str:
-    """Return the name that a database's instance had, or an empty string if it had none or the name is invalid."""
-    return "" if any(find_name_problems(database.former_name, "")) else database.former_name
-
-
-async def _list_repositories(context: Context, database: Database, nodes: Sequence[Node]) -> list[Repository]:
-    """Return the repositories that may have a database's snapshots, starting with that of its job."""
-    services, found = await context.client.services.list(), dict[tuple[str, str], Repository]()
-    kinds = (classify_system_task(each.spec) for each in services if database.engine is Engine.VALKEY)
-    stores = {x.node_id for x in kinds if isinstance(x, BackupStore) and x.path == destinations.STORE_VOLUME}
-    for name in filter(None, (database.name, get_former_name(database))):
-        for job in reversed(list_jobs(services, name)):
-            to, image = get_job_settings(job.spec).to, await _ensure_job_image(context, database, job)
-            found.setdefault((name, to), Repository(to, jobs.get_job_repository(job), image))
-        for store in (_name_store(each) for each in nodes if each.id in stores):
-            if (name, store.to) not in found:
-                found[name, store.to] = await open_repository(context, name, store, Engine.VALKEY)
-    return list(found.values())
-
-
-async def find_named_copies(
-    context: Context, source: str, remote: RemoteBackup, name: str
-) -> dict[RemoteCopy, Repository]:
-    """Return the snapshots of the database ``source`` at a location that the user named. Raises FailedPrecondition.
-
-    The cluster's backups include those of its predecessors, up to the times that were recovered.
-    """
-    own = next(reversed(list_jobs(await context.client.services.list(), source)), None)
-    clusters, found = await fetch_cluster_sources(context), dict[RemoteCopy, Repository]()
-    for position, cluster in enumerate(clusters):
-        if names_cluster_destination(remote.to, cluster.destination.to, own, has_secrets=bool(remote.secrets)):
-            # The directory of one predecessor also has the data that it wrote after the recovered time.
-            for each in [replace(cluster, until=None)] if position else clusters:
-                repository = open_cluster_repository(each, source)
-                copies = await list_remote_copies(context, repository, name)
-                found |= {copy: repository for copy in copies if each.until is None or copy.at <= each.until}
-            break
-    else:
-        repository = await open_repository(context, source, remote)
-        found = dict.fromkeys(await list_remote_copies(context, repository, name), repository)
-    if not found:
-        raise FailedPrecondition(f"{remote.to} has no backup of {source}")
-    return found
-
-
-async def open_repository(
-    context: Context, name: str, remote: RemoteBackup, engine: Engine = Engine.POSTGRES
-) -> Repository:
-    """Return the repository of a database that this cluster may never have had. Raises NotFound without the key.
-
-    ``engine`` selects only the runtime that supplies restic.
-    """
-    await check_remote_backup(context, remote, "--from")
-    destination = destinations.parse_destination(remote.to, "--from")
-    given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=False)
-    where = await jobs.prepare_destination_args(context, remote.to, destination, given)
-    image = await _ensure_restic(context, engine, max(ENGINE_VERSIONS[engine]))
-    return Repository(remote.to, jobs.BackupRepository(_name_repository(name), where, tuple(given)), image)
-
-
-async def list_remote_copies(context: Context, repository: Repository, name: str) -> list[RemoteCopy]:
-    """Return the snapshots in a repository, oldest first. ``name`` is that of the database that they are read for."""
-    spec, source = _build_reader(repository, name), repository.source
-    call = INSPECT_REPOSITORY.with_arguments(source.repository, *source.where)
-    listing = await run_temporary_task(context, spec, call, f"read {repository.to}")
-    if listing.failure not in {None, ListingFailure.NO_REPOSITORY}:
-        raise FailedPrecondition(f"cannot read {repository.to}: {listing.message}")
-    if listing.is_partial and not listing.snapshots:
-        raise FailedPrecondition(f"cannot read {repository.to}: its snapshots are unreadable")
-    return [replace(each, may_be_outdated=listing.is_partial) for each in parse_snapshots(listing.snapshots)]
-
-
-def parse_snapshots(snapshots: Sequence[Snapshot]) -> list[RemoteCopy]:
-    """Return those of a repository's snapshots that a database's job has written, oldest first."""
-    copies = (
-        RemoteCopy(
-            snapshot_id=each.id,
-            at=each.created_at,
-            tags=tags,
-            finished_at=each.finished_at,
-            branch=branch.id,
-            forked_at=branch.forked_at,
-            branched_at=branch.started_at,
-            is_superseded=not branch.is_open,
-        )
-        for series in {each.series for each in snapshots}
-        for branch in group_branches(each for each in snapshots if each.series == series)
-        for each in branch.snapshots
-        if (tags := parse_copy_tags(each.tags or ())) is not None
-    )
-    return sorted(copies, key=lambda each: each.at)
-
-
-@asynccontextmanager
-async def open_manifests(
-    context: Context, repository: Repository, name: str
-) -> AsyncIterator[Callable[[RemoteCopy], Awaitable[bytes]]]:
-    """Yield a function that returns a snapshot's manifest, or no bytes if it has none. It raises FailedPrecondition."""
-    location = (MANIFEST_FILE, repository.source.repository, *repository.source.where)
-    async with open_temporary_task(context, _build_reader(repository, name), f"read {repository.to}") as task:
-
-        async def read(copy: RemoteCopy) -> bytes:
-            try:
-                return await task.call(READ_SNAPSHOT_FILE.with_arguments(copy.snapshot_id, *location))
-            except FailedPrecondition as error:
-                if _MISSING_FILE not in str(error):
-                    raise
-                return b""
-
-        yield read
-
-
-def _build_reader(repository: Repository, name: str) -> ServiceSpec:
-    spec = service_spec(system_services.build_service_name("list-backups", name), command=("true",))
-    spec = system_services.with_secrets(spec, repository.source.given)
-    return jobs.constrain_reader(jobs.with_image(spec, repository.image))
-
-
-async def has_other_branch(context: Context, volume: str) -> bool:
-    """Return whether a volume's job reports another branch. Unlike the repository, an operator can read that."""
-    return any(
-        x.volume == volume and parse_conflicting_snapshot(x.what) for x in await context.client.volumes.problems()
-    )
-
-
-async def download_copy(context: Context, download: Download, volume: str, constraints: Sequence[str]) -> None:
-    """Restore a snapshot as a new volume, and wait until the volume is pinned. Raises FailedPrecondition."""
-    key, services, repository = VolumeKey(engine="", name=volume), context.client.services, download.repository
-    request = restore.BackupSelection(
-        repository.source, snapshot_selection.SnapshotSelector(id=download.snapshot_id, until=0.0)
-    )
-    env = {REPLACED_NODE: "", records.RESTORED_PATHS: "\n".join(download.patterns)}
-    job = await restore.start_restore(context, key, request, (), constraints, env, repository.image)
-    try:
-        restored = await restore.watch_restore(context, key, request, job, "")
-    except DamagedSnapshot:
-        await system_services.cancel_moves_and_restores(context, key)
-        raise
-    except FailedPrecondition as error:
-        tasks = await services.tasks(job.id)
-        lines = [line for each in tasks for line in await context.client.last_log_lines(each.id)]
-        await system_services.cancel_moves_and_restores(context, key)
-        raise FailedPrecondition(f"cannot download from {repository.to}: {' '.join(lines) or error}") from None
-    await restore.wait_for_volume(context, key, restored.node_id)
-    if restored.warning:
-        report_warning(context, restored.warning)
-
-
-async def download_archive(context: Context, database: Database, volume: str, node_ids: Sequence[NodeId]) -> bool:
-    """Restore the newest copy of a lost archive on one of these nodes, and return whether there is a copy.
-
-    This uses only an admin's settings in the archive's job, and uploads no runtime. Raises FailedPrecondition.
-    """
-    job, cluster_job = await _find_job(context, database), await _find_job(context, database, is_cluster=True)
-    found: list[tuple[Service, Repository, list[RemoteCopy]]] = []
-    errors: list[FailedPrecondition] = []
-    for each in filter(None, (job, cluster_job)):
-        to, image = get_job_settings(each.spec).to, each.spec.task.container.image
-        repository = Repository(to, jobs.get_job_repository(each), image)
-        try:
-            listed = await _list_if_available(context, repository, database.name)
-        except FailedPrecondition as error:
-            errors.append(error)
-            continue
-        if copies := [x for x in listed if is_same_instance(x.tags.volume, _get_copied_volume(each))]:
-            found.append((each, repository, copies))
-        elif each.job_status is not None and each.job_status.saved:
-            errors.append(FailedPrecondition(f"the copies that {each.name} has uploaded are missing"))
-    if not found:
-        if errors:
-            raise errors[0]
-        return False
-    job, repository, copies = max(found, key=lambda candidate: candidate[2][-1].at)
-    newest, nodes = copies[-1], await context.list_nodes()
-    # Under a new name, nothing would show that another disk had other data at the times that this copy covers.
-    if not is_only_history(newest, copies):
-        raise FailedPrecondition(f"the copies in {repository.to} have several branches")
-    await remove_download(context, volume)
-    size_bytes = job.job_status.saved[-1].size_bytes if job.job_status and job.job_status.saved else 0
-    if not (targets := select_download_nodes(node_ids, await context.client.nodes.list_usage(), size_bytes)):
-        raise FailedPrecondition(f"no node has enough disk space for the copy in {repository.to}")
-    download = Download(repository=repository, snapshot_id=newest.snapshot_id, at=newest.at)
-    await download_copy(context, download, volume, [f"node.id!={each.id}" for each in nodes if each.id not in targets])
-    return True
-
-
 async def move_job(context: Context, database: Database, lost_volume: str) -> None:
     """Replace the job of a lost archive with one for the current archive. It keeps its runtime and destination."""
     known = list_jobs(await context.client.services.list(), database.name)
     for job in () if await _is_rehearsal(context) else known:
-        if _get_copied_volume(job) == lost_volume != get_backed_up_volume(database):
+        if get_copied_volume(job) == lost_volume != get_backed_up_volume(database):
             await _apply_job(context, database, _read_destination(job), known, job.spec.task.container.image)
             await remove_service_if_exists(context.client, job)
 
 
-async def cancel_download(context: Context, volume: str) -> None:
-    """Remove the job that downloads a volume, if an interrupted command has left one."""
-    if await context.is_admin():
-        await system_services.cancel_moves_and_restores(context, VolumeKey(engine="", name=volume))
-
-
-async def remove_download(context: Context, volume: str) -> None:
-    """Remove a downloaded archive and its job, if they exist."""
-    if not await context.is_admin():
-        return
-    await cancel_download(context, volume)
-    for copy in await restore.list_reported_volume_copies(context, VolumeKey(engine="", name=volume)):
-        remove = partial(context.client.volumes.remove_local, f"{NODE_ENGINE_NAME}/{volume}", copy.node_id, force=True)
-        await restore.remove_when_unused(context, remove)
-
-
-async def _find_job(context: Context, database: Database, *, is_cluster: bool = False) -> Service | None:
+async def find_job(context: Context, database: Database, *, is_cluster: bool = False) -> Service | None:
     """Return the own job or the cluster job of a database's current instance, if the user may run it."""
     if not await context.is_admin():
         return None
     known = list_jobs(await context.client.services.list(), database.name, is_cluster=is_cluster)
-    return next((each for each in reversed(known) if _get_copied_volume(each) == get_backed_up_volume(database)), None)
+    return next((each for each in reversed(known) if get_copied_volume(each) == get_backed_up_volume(database)), None)
 
 
 async def _describe_source_outage(context: Context, database: Database) -> str:
@@ -643,7 +322,7 @@ async def _describe_source_outage(context: Context, database: Database) -> str:
     return next((_describe_node_outage(each) for each in await context.list_nodes() if each.id == node_id), "")
 
 
-def _describe_destination_outage(to: str, nodes: Iterable[Node]) -> str:
+def describe_destination_outage(to: str, nodes: Iterable[Node]) -> str:
     """Return the reason that a destination on a node is unavailable, or an empty string."""
     destination = destinations.parse_destination(to)
     if not isinstance(destination, destinations.NodeDestination):
@@ -672,20 +351,21 @@ async def _apply_job(
         history=next((found.history for each in known if (found := _read_tags(each.spec))), ""),
     )
     for job in known:
-        if _get_copied_volume(job) == volume and _read_destination(job) == remote:
-            image = image or await _ensure_job_image(context, database, job)
+        if get_copied_volume(job) == volume and _read_destination(job) == remote:
+            image = image or await ensure_job_image(context, database, job)
             update = partial(_update_job, hooks=hooks, tags=tags, image=image)
             return job if update(job.spec) == job.spec else await client.services.update(job.id, update)
     destination = destinations.parse_destination(remote.to, "--backup-to")
-    image = image or await _ensure_restic(context, database.engine, database.instance.major_version)
-    given = await jobs.get_backup_secret_references(context, destination, remote.secrets, creates_key=True)
-    where = await jobs.prepare_destination_args(context, remote.to, destination, given)
+    image = image or await ensure_restic(context, database.engine, database.instance.major_version)
+    source = await repositories.open_repository(
+        context, name_repository(database.name), remote.to, remote.secrets, creates_key=True
+    )
     wanted = system_services.build_service_name("backup", database.name)
     name = system_services.choose_unused_service_name(await client.services.list(), wanted)
     is_default = isinstance(destination, destinations.NodeDestination) and database.engine is Engine.VALKEY
     options = replace(hooks, to=remote.to, given=remote.secrets, cron=VALKEY_SCHEDULE if is_default else SCHEDULE)
     spec = jobs.apply_backup_options(
-        jobs.with_image(_build_job(name, database.name, tags), image), options, where, given
+        replace_container(_build_job(name, database.name, tags), image=image), options, source.where, source.given
     )
     job = await client.services.create(spec)
     interval = "hour" if is_default else "five minutes"
@@ -697,7 +377,7 @@ async def _apply_job(
 
 def _build_job(name: str, database: str, tags: CopyTags) -> ServiceSpec:
     """Return a job without a destination. Adding one limits its retention policy to its own snapshots."""
-    key, repository = VolumeKey(engine="", name=tags.volume), _name_repository(database)
+    key, repository = VolumeKey(engine="", name=tags.volume), name_repository(database)
     keep = destinations.parse_retention(RETENTION)
     env = {records.EXTRA_TAGS: ",".join(tags.format())}
     if tags.engine is Engine.POSTGRES:
@@ -729,7 +409,7 @@ def _read_tags(job: ServiceSpec) -> CopyTags | None:
 async def _choose_valkey_destination(context: Context, database: Database, known: Sequence[Service]) -> RemoteBackup:
     """Return the default destination: the one in use, or a volume on a node that doesn't have the data."""
     stores = [each for each in map(_read_destination, known) if each.to.endswith(f":{destinations.STORE_VOLUME}")]
-    if stores and _get_copied_volume(known[-1]) == database.instance.data_volume:
+    if stores and get_copied_volume(known[-1]) == database.instance.data_volume:
         return stores[-1]
     pinned = await find_pinned_copy(context, VolumeKey(engine="", name=database.instance.data_volume))
     own = (
@@ -746,20 +426,20 @@ async def _choose_valkey_destination(context: Context, database: Database, known
     ]
     if not usable:
         raise FailedPrecondition(f"cannot back up {database.name}: no node is available")
-    node = min(usable, key=lambda each: (each.id in own, _name_store(each) not in stores, each.name))
+    node = min(usable, key=lambda each: (each.id in own, name_store(each) not in stores, each.name))
     files = {x.target.name for each in await context.client.services.list() for x in each.spec.task.container.secrets}
     if node.id in own and records.RECOVERY_KEY not in files:  # Tasks have that key while cluster backups are enabled.
         report_warning(
             context, f"the backups of {database.name} are on its own host, so they don't survive the loss of that host"
         )
-    return _name_store(node)
+    return name_store(node)
 
 
-def _name_store(node: Node) -> RemoteBackup:
+def name_store(node: Node) -> RemoteBackup:
     return RemoteBackup(to=f"{format_node_name(node)}:{destinations.STORE_VOLUME}")
 
 
-async def _ensure_job_image(context: Context, database: Database, job: Service) -> str:
+async def ensure_job_image(context: Context, database: Database, job: Service) -> str:
     """Return an image with restic that the cluster has, because a job can outlive the nodes that stored its own.
 
     If the upload fails, the job's image is returned, which may still be there.
@@ -773,21 +453,21 @@ async def _ensure_job_image(context: Context, database: Database, job: Service) 
 
 async def upload_job_runtime(context: Context, database: Database) -> str:
     versions, major = ENGINE_VERSIONS[database.engine], database.instance.major_version
-    return await _ensure_restic(context, database.engine, major if major in versions else max(versions))
+    return await ensure_restic(context, database.engine, major if major in versions else max(versions))
 
 
-async def _ensure_restic(context: Context, engine: Engine, major_version: int) -> str:
+async def ensure_restic(context: Context, engine: Engine, major_version: int) -> str:
     # The image is in no stack, because an operator can write to the images of their stacks.
     return await ensure_runtime_image(context, {records.RESTIC_RUNTIME: (engine, major_version)}, "")
 
 
-def _name_repository(database: str) -> str:
+def name_repository(database: str) -> str:
     return database + records.DATABASE_REPOSITORY_SUFFIX
 
 
 def list_jobs(services: Iterable[Service], database: str, *, is_cluster: bool = False) -> list[Service]:
     """Return a database's jobs, oldest first. There are several only while one replaces another."""
-    found = (job for job, backup in jobs.list_backup_jobs(services) if backup.repository == _name_repository(database))
+    found = (job for job, backup in jobs.list_backup_jobs(services) if backup.repository == name_repository(database))
     return sorted((job for job in found if is_cluster_job(job.spec) == is_cluster), key=lambda job: job.meta.created_at)
 
 
@@ -796,6 +476,6 @@ def _read_destination(job: Service) -> RemoteBackup:
     return RemoteBackup(to=settings.to, secrets=dict(settings.secrets))
 
 
-def _get_copied_volume(job: Service) -> str:
+def get_copied_volume(job: Service) -> str:
     assert job.spec.task.copies is not None, "a backup job copies a volume"
     return job.spec.task.copies.name

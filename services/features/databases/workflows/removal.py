@@ -19,14 +19,9 @@ from swarmbus.features.databases.core.service_keys import ORIGIN
 from swarmbus.features.databases.records import MEMBER_LABEL, REMOVING_LABEL, Database, Instance
 from swarmbus.features.databases.workflows import lifecycle, operations
 from swarmbus.features.databases.workflows.attached import detach_from_removed_apps, fetch_requests, list_attached
+from swarmbus.features.databases.workflows.downloads import cancel_download, remove_download
 from swarmbus.features.databases.workflows.expiry import remove_expiry
-from swarmbus.features.databases.workflows.remote_backup import (
-    cancel_download,
-    remove_backups,
-    remove_download,
-    report_cluster_copy,
-    wait_for_backup,
-)
+from swarmbus.features.databases.workflows.remote_backup import remove_backups, report_cluster_copy, wait_for_backup
 from swarmbus.kit.errors import (
     DeadlineExceeded,
     FailedPrecondition,

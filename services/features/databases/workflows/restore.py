@@ -25,7 +25,7 @@ from swarmbus.features.databases.core import definitions, task_output
 from swarmbus.features.databases.core.inheritance import describe_differences, inherit_settings
 from swarmbus.features.databases.records import Database, Engine, Operation, RemoteBackup, Unfinished
 from swarmbus.features.databases.task_contract import STATUS_FILE
-from swarmbus.features.databases.workflows import lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows import downloads, lifecycle, operations, remote_backup, removal
 from swarmbus.features.databases.workflows.differences import inspect_copy, print_differences
 from swarmbus.features.databases.workflows.expiry import record_expiry, remove_expiry
 from swarmbus.features.databases.workflows.management import finish_change
@@ -112,7 +112,7 @@ class _Progress(Value, frozen=True, kw_only=True):
 async def restore_database(context: Context, request: RestoreRequest) -> RestoreResult:
     """Create a database with the data that another had at a time, or with everything in its backups."""
     now = await fetch_cluster_time(context)
-    at = None if request.at is None else remote_backup.parse_restore_time(request.at, now)
+    at = None if request.at is None else downloads.parse_restore_time(request.at, now)
     if at is not None and at > now + _ROUNDING_S:
         hint = f"the cluster's time is {format_timestamp(now)}, and a date or a minute means its last second"
         raise InvalidArgument.at("--at", "is in the future", request.at or "", hint)
@@ -339,7 +339,7 @@ async def read_restored_time(context: Context, new: Database) -> float | None:
 
 
 async def _remove_download(context: Context, name: str) -> None:
-    await remote_backup.remove_download(context, definitions.get_download_volume(name))
+    await downloads.remove_download(context, definitions.get_download_volume(name))
 
 
 def _describe(restore: Restore) -> OperationScope:

@@ -30,10 +30,11 @@ from swarmbus.features.databases.core.remote_copies import RemoteCopy
 from swarmbus.features.databases.core.specs import build_archive_inspection_spec
 from swarmbus.features.databases.records import ArchiveOrigin, Database, Engine, RemoteBackup, Term
 from swarmbus.features.databases.task_contract import PROGRAM, Period, Program
-from swarmbus.features.databases.workflows import lifecycle, remote_backup
+from swarmbus.features.databases.workflows import downloads, lifecycle, remote_backup
+from swarmbus.features.databases.workflows.downloads import Download, Repository
 from swarmbus.features.databases.workflows.expiry import is_expiring
-from swarmbus.features.databases.workflows.remote_backup import Download, Repository
 from swarmbus.features.databases.workflows.runtimes import ensure_database_image, fetch_architectures
+from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot
 from swarmbus.features.volume_backups.task_messages import format_fallback
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, SwarmError
 from swarmbus.kit.messages.exec import TaskCall
@@ -114,9 +115,7 @@ async def resolve_source(context: Context, request: SourceRequest) -> RestoreSou
     """
     search, source = _Search(context, request), None
     if request.remote is not None:
-        search.repositories = await remote_backup.find_named_copies(
-            context, request.source, request.remote, request.name
-        )
+        search.repositories = await downloads.find_named_copies(context, request.source, request.remote, request.name)
         search.backups = [selection.describe_copy(copy, each.to) for copy, each in search.repositories.items()]
     else:
         source = await lifecycle.get_database(context, request.source)
@@ -154,7 +153,7 @@ async def resolve_fork(context: Context, source: Database, name: str) -> Restore
             f"cannot fork {source.name}: that needs a volume backup, which only an admin can run",
             hint=f"if it has no backup job, first run `swarmctl db backup {source.name}`",
         )
-    copies = await remote_backup.find_copies(context, source, name, only_latest=True)
+    copies = await downloads.find_copies(context, source, name, only_latest=True)
     own = (each for each in copies if each.tags.volume == source.instance.data_volume)
     if (copy := max(own, key=lambda each: each.at, default=None)) is None:
         raise FailedPrecondition(f"cannot fork {source.name}: its new backup is missing from the repository")
@@ -179,10 +178,10 @@ async def fetch_source(
     volume = new.instance.data_volume if source.origin is None else download_volume
     if source.origin is None and await lifecycle.find_volume_node(context, volume):
         return None  # A volume is pinned only once its download is complete.
-    await remote_backup.remove_download(context, volume)
+    await downloads.remove_download(context, volume)
     try:
-        await remote_backup.download_copy(context, download, volume, constraints)
-    except remote_backup.DamagedSnapshot as error:
+        await downloads.download_copy(context, download, volume, constraints)
+    except DamagedSnapshot as error:
         if source.request is not None:
             error.add_note(_suggest_fallback(source.request, f"{source.request.instance}@{error.fallback_id}"))
         raise
@@ -233,7 +232,7 @@ async def _find_copies(search: _Search, source: Database, *, has_archive: bool) 
     if has_archive and request.instance.endswith(f"@{selection.LOCAL}"):
         return
     is_unchecked = has_archive and request.at is not None and source.remote_backup and await context.is_operator()
-    if is_unchecked and await remote_backup.has_other_branch(context, current):
+    if is_unchecked and await downloads.has_other_branch(context, current):
         error = FailedPrecondition(f"cannot restore {source.name}: its remote copy has data that its archive lacks")
         command = _format_command(request, Choice(f"{current}@{selection.LOCAL}", request.at, ""))
         error.add_note(f"ask an admin, who can read the remote copy, or use the archive anyway with `{command}`")
@@ -242,7 +241,7 @@ async def _find_copies(search: _Search, source: Database, *, has_archive: bool) 
         if has_archive and current in search.owners and not await remote_backup.reveal_branch(context, source):
             search.unchecked = current
         only_latest = request.at is None and not request.instance
-        search.repositories = await remote_backup.find_copies(context, source, request.name, only_latest=only_latest)
+        search.repositories = await downloads.find_copies(context, source, request.name, only_latest=only_latest)
     except SwarmError as failure:
         if not has_archive:
             raise
@@ -366,14 +365,14 @@ def _suggest_retries(search: _Search, backup: Backup, *, is_partial: bool) -> tu
 async def _read_manifests(search: _Search, repository: Repository, manifests: dict[RemoteCopy, Manifest]) -> None:
     """Read manifests until one confirms the selection. Version 0.4.0 also uploaded archives without a base backup."""
     at = search.request.at
-    async with remote_backup.open_manifests(search.context, repository, search.request.name) as read:
+    async with downloads.open_manifests(search.context, repository, search.request.name) as read:
         while (copy := search.select().copy) and copy not in manifests and search.repositories[copy] == repository:
             manifest = Manifest(format=FORMAT, major_version=copy.tags.major_version)
             try:
                 content = await read(copy)
             except FailedPrecondition as error:
                 # A listing fails too if the cause is an outage.
-                await remote_backup.list_remote_copies(search.context, repository, search.request.name)
+                await downloads.list_remote_copies(search.context, repository, search.request.name)
                 search.damage = search.damage or f"the copy of {format_timestamp(copy.at)} is damaged"
                 search.outages = [*dict.fromkeys((*search.outages, str(error)))]
             else:
@@ -425,7 +424,7 @@ async def _build_error(search: _Search, source: Database | None, cause: Unrestor
     for choice in choices:
         error.add_note(f"for {choice.description}, run `{_format_command(request, choice)}`")
     if source is not None and not search.repositories and (search.outages or not search.backups):
-        former = remote_backup.get_former_name(source)
+        former = downloads.get_former_name(source)
         choice = Choice(history.get_backed_up_volume(source) if former or request.at is None else "", request.at, "")
         command = _format_command(replace(request, source=former or source.name), choice)
         error.add_note(f"if it has a remote copy, an admin can restore that with `{command} --from LOCATION`")

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.allocator.ports import PORT_COUNT, PORT_FIRST, compute_first_dynamic_port
 from swarmbus.features.recovery.core.settings import find_settings, read_secret_text
 from swarmbus.features.recovery.core.store_service import Grant, is_store_service
-from swarmbus.features.recovery.records import ACCESS_SECRET, DATA_KEY_SECRET, derive_node_token
+from swarmbus.features.recovery.records import derive_node_token
+from swarmbus.features.volume_backups.core.cluster_location import ACCESS_SECRET, DATA_KEY_SECRET
 from swarmbus.features.volume_backups.records import ClusterAccess
 from swarmbus.features.volume_backups.system_tasks import Backup, Restore
 from swarmbus.kit.model.ids import NodeId, TaskId

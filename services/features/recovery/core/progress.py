@@ -11,7 +11,8 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.features.recovery.records import RECOVERY_KIND, Predecessor, Settings, decode_record
+from swarmbus.features.recovery.records import RECOVERY_KIND, Settings, decode_record
+from swarmbus.features.volume_backups.core.cluster_location import Predecessor
 from swarmbus.features.volume_backups.core.data_items import DataItem
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.extensions import ResourceSpec

@@ -15,17 +15,10 @@ from swarmbus.dispatcher.core.versions.specs import build_spec_version, needs_ne
 from swarmbus.features.recovery.core.access import choose_store_port, has_access
 from swarmbus.features.recovery.core.settings import find_resource, find_settings, plan_jobs, read_destination
 from swarmbus.features.recovery.core.store_service import build_store_service, is_store_service
-from swarmbus.features.recovery.records import (
-    ACCESS_SECRET,
-    ACCESS_SECRET_SPEC,
-    RECOVERY_KIND,
-    SETTINGS_NAME,
-    STATUS_NAME,
-    Mode,
-    encode_record,
-)
+from swarmbus.features.recovery.records import ACCESS_SECRET_SPEC, RECOVERY_KIND, STATUS_NAME, Mode, encode_record
 from swarmbus.features.volume_backups.core.backup_loop import is_last_snapshot_lost
 from swarmbus.features.volume_backups.core.cluster_jobs import list_job_repositories
+from swarmbus.features.volume_backups.core.cluster_location import ACCESS_SECRET, SETTINGS_NAME
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import SecretId, ServiceId

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
 from swarmbus.features.recovery.messages import KitSecrets
 from swarmbus.features.recovery.records import (
-    ACCESS_SECRET,
-    DATA_KEY_SECRET,
     MASTER_KEY_SECRET,
     RECOVERY_KIND,
-    SETTINGS_NAME,
     STATUS_NAME,
     Mode,
     Settings,
@@ -21,11 +18,14 @@ from swarmbus.features.recovery.records import (
     derive_data_key,
     derive_key_id,
 )
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination, list_wanted_jobs, with_lost_snapshot
-from swarmbus.features.volume_backups.records import ACCESS, RECOVERY_KEY
+from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs, with_lost_snapshot
+from swarmbus.features.volume_backups.core.cluster_location import (
+    DATA_KEY_SECRET,
+    SETTINGS_NAME,
+    ClusterDestination,
+)
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.objects import Resource, Secret
-from swarmbus.kit.model.security.system_secrets import build_secret_reference
+from swarmbus.kit.model.objects import Resource
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import decode_bytes
 from swarmbus.kit.model.value import Value
@@ -71,7 +71,7 @@ def read_master_key(view: StoreView, settings: Settings) -> str:
 def read_destination(view: StoreView, settings: Settings) -> ClusterDestination:
     """Return this cluster's destination. Raises FailedPrecondition if a secret is missing, or a key was replaced."""
     read_master_key(view, settings)
-    return build_destination(settings, view.find_secret_by_name)
+    return settings.build_destination(view.find_secret_by_name)
 
 
 def plan_jobs(view: StoreView, destination: ClusterDestination) -> list[ServiceSpec]:
@@ -84,25 +84,6 @@ def plan_jobs(view: StoreView, destination: ClusterDestination) -> list[ServiceS
         return [with_lost_snapshot(each, lost) for each in jobs]
     except Exception as error:  # Viewers read the message, so it has only the type.
         raise FailedPrecondition(f"an internal error ({type(error).__name__}) prevents changes to the jobs") from error
-
-
-def build_destination(
-    settings: Settings, find_secret: Callable[[str], Secret | None], cluster_id: str = ""
-) -> ClusterDestination:
-    """Return the destination of a cluster, by default this one. Raises FailedPrecondition if a secret is missing."""
-    references = []
-    for file, name in (*sorted(settings.secrets.items()), (RECOVERY_KEY, DATA_KEY_SECRET)):
-        secret = find_secret(name)
-        if secret is None:
-            raise FailedPrecondition(f"the backups need secret {name}, which does not exist")
-        references.append(build_secret_reference(secret, file))
-    access = find_secret(ACCESS_SECRET)
-    return ClusterDestination(
-        to=settings.format_location(cluster_id),
-        secrets=tuple(references),
-        image=settings.image,
-        access=None if access is None else build_secret_reference(access, ACCESS),
-    )
 
 
 def read_kit_secrets(view: StoreView, names: Iterable[str]) -> KitSecrets:

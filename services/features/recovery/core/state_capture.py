@@ -16,8 +16,9 @@ from swarmbus.dispatcher.core.control.backup import objects_to_back_up, split_in
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.recovery.core.catalog import INACTIVE_S, StateDetails
 from swarmbus.features.recovery.core.store_service import is_store_service
-from swarmbus.features.recovery.records import RECOVERY_KIND, SETTINGS_NAME, Status, is_recovery_object
+from swarmbus.features.recovery.records import RECOVERY_KIND, Status, is_recovery_object
 from swarmbus.features.volume_backups.core.cluster_jobs import list_overrides
+from swarmbus.features.volume_backups.core.cluster_location import SETTINGS_NAME
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.model.ids import ClusterId
 from swarmbus.kit.model.liveness import is_task_serving

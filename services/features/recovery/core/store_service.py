@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from swarmbus.features.recovery.system_tasks import StateStoreTask
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.specs import (
     Annotations,

@@ -15,28 +15,21 @@ from msgspec.structs import replace
 
 from swarmbus.features.recovery.kit_file import Kit, find_existing_kit, format_kit, generate_master_key, write_kit
 from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackupReport
-from swarmbus.features.recovery.records import (
-    ACCESS_SECRET,
-    DATA_KEY_SECRET,
-    MASTER_KEY_SECRET,
-    Mode,
-    Predecessor,
-    Settings,
-    derive_key_id,
-)
+from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode, Settings, derive_key_id
 from swarmbus.features.recovery.workflows.report import fetch_report
 from swarmbus.features.recovery.workflows.settings import (
     fetch_credentials,
     fetch_master_key,
     fetch_settings,
-    get_destination,
     store_keys,
     write_settings,
 )
 from swarmbus.features.recovery.workflows.state_store import DestinationUnreachable, probe
+from swarmbus.features.volume_backups.core.cluster_location import ACCESS_SECRET, DATA_KEY_SECRET, Predecessor
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination, parse_destination
 from swarmbus.features.volume_backups.spec.options import parse_restic_variable_name
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
+from swarmbus.features.volume_backups.workflows.cluster_copies import get_destination
 from swarmbus.features.volume_backups.workflows.jobs import with_forced_upload
 from swarmbus.features.volume_backups.workflows.restic_runtime import ensure_restic_image
 from swarmbus.kit.errors import (

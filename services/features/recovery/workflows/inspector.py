@@ -30,7 +30,7 @@ from swarmbus.features.recovery.workflows.uploader import (
     Uploader,
     record_failure,
 )
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.runtime.tasks import TaskOwner

@@ -36,22 +36,9 @@ from swarmbus.features.recovery.core.progress import (
     list_system_secrets,
 )
 from swarmbus.features.recovery.core.status import list_unrestored
-from swarmbus.features.recovery.records import (
-    SETTINGS_NAME,
-    Mode,
-    Predecessor,
-    Settings,
-    decode_record,
-    is_recovery_object,
-)
+from swarmbus.features.recovery.records import Mode, Settings, decode_record, is_recovery_object
 from swarmbus.features.recovery.workflows.recover_checks import verify_services
-from swarmbus.features.recovery.workflows.settings import (
-    activate,
-    fetch_credentials,
-    fetch_settings,
-    get_destination,
-    write_settings,
-)
+from swarmbus.features.recovery.workflows.settings import activate, fetch_credentials, fetch_settings, write_settings
 from swarmbus.features.recovery.workflows.state_store import (
     CredentialsRejected,
     DestinationUnreachable,
@@ -61,9 +48,11 @@ from swarmbus.features.recovery.workflows.state_store import (
     restore_images,
 )
 from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
-from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, ClusterDestination, collect_overrides
+from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, collect_overrides
+from swarmbus.features.volume_backups.core.cluster_location import SETTINGS_NAME, ClusterDestination, Predecessor
 from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot, DataItem, RecoverySource
 from swarmbus.features.volume_backups.task_messages import reports_no_fallback
+from swarmbus.features.volume_backups.workflows.cluster_copies import get_destination
 from swarmbus.features.volume_backups.workflows.volume_recovery import list_volume_items, recover_volume
 from swarmbus.kit.errors import AlreadyExists, DataLoss, FailedPrecondition, NotFound, SwarmError, get_hints
 from swarmbus.kit.messages.host_usage import NodeUsage

@@ -8,25 +8,25 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from swarmbus.client.client import call_method
-from swarmbus.features.recovery.core.settings import build_destination
 from swarmbus.features.recovery.kit_file import Kit
 from swarmbus.features.recovery.messages import READ_KIT_SECRETS, KitSecrets, KitSecretsRequest
 from swarmbus.features.recovery.records import (
-    ACCESS_SECRET,
     ACCESS_SECRET_SPEC,
-    DATA_KEY_SECRET,
     MASTER_KEY_SECRET,
     RECOVERY_KIND_SPEC,
-    SETTINGS_NAME,
     Mode,
-    Predecessor,
     Settings,
     decode_record,
     derive_data_key,
     encode_record,
     format_credential_secret_name,
 )
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_location import (
+    ACCESS_SECRET,
+    DATA_KEY_SECRET,
+    SETTINGS_NAME,
+    Predecessor,
+)
 from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.model.previous_release.nodes import is_outdated
@@ -126,12 +126,6 @@ async def store_kit_secrets(context: Context, kit: Kit) -> Settings:
     return Settings(
         mode=Mode.RECOVERING, to=kit.to, cluster_id=cluster_id, key_id=kit.key_id, secrets=names, kit_digest=kit.digest
     )
-
-
-async def get_destination(context: Context, settings: Settings, cluster_id: str = "") -> ClusterDestination:
-    """Return the destination of a cluster, by default this one. Raises FailedPrecondition if a secret is missing."""
-    current = {each.name.lower(): each for each in await context.client.secrets.list() if each.superseded_by is None}
-    return build_destination(settings, lambda name: current.get(name.lower()), cluster_id)
 
 
 async def activate(

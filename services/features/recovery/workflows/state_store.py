@@ -28,7 +28,7 @@ from swarmbus.features.recovery.core.catalog import (
     verify_record,
 )
 from swarmbus.features.recovery.workflows.settings import fetch_master_key
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.control import Filters

@@ -23,7 +23,7 @@ from swarmbus.features.recovery.core.state_capture import REFRESH_S, CapturedSta
 from swarmbus.features.recovery.core.store_service import Prune, SaveImages, StoreReply
 from swarmbus.features.recovery.records import Settings, Status, UploadStatus
 from swarmbus.features.recovery.workflows import state_store
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.stored_operations import limit_text
 from swarmbus.kit.runtime.clock import Clock

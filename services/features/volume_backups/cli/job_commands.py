@@ -23,11 +23,12 @@ from swarmbus.operations.task_calls import ProgramChannel
 
 if TYPE_CHECKING:
     from swarmbus.features.volume_backups.programs.restic import ResticRepository
+    from swarmbus.features.volume_backups.programs.upload_plans import PlanUpload
 
 _KINDS = ("within", "last", "hourly", "daily", "weekly", "monthly", "yearly")
 
 
-def _add_save_arguments(parser: CommandParser) -> None:
+def add_save_arguments(parser: CommandParser) -> None:
     add_boolean_flag(parser, "--still", help="declare that no task writes to the volume during the backup")
     add_boolean_flag(parser, PREFLIGHT, help="only verify that the backup repository is usable")
     _add_repository_arguments(parser)
@@ -37,7 +38,8 @@ def _add_save_arguments(parser: CommandParser) -> None:
         )
 
 
-async def _save_volume_backup(context: Context, flags: argparse.Namespace) -> None:
+async def save_volume(context: Context, flags: argparse.Namespace, plan_upload: PlanUpload) -> None:
+    """Run ``swarmctl volume save``. The feature ``databases`` registers it, because it supplies ``plan_upload``."""
     from swarmbus.features.volume_backups.programs import uploading  # noqa: PLC0415
 
     keep = [f"--keep-{kind}={number}" for kind in _KINDS if (number := getattr(flags, f"keep_{kind}")) is not None]
@@ -46,7 +48,12 @@ async def _save_volume_backup(context: Context, flags: argparse.Namespace) -> No
         uploading.check_repository_usable(repository)
     else:
         uploading.back_up_volume(
-            repository, Path(os.environ[VOLUME_PATH_VARIABLE]), keep, context.clock.wall(), is_quiesced=flags.still
+            repository,
+            Path(os.environ[VOLUME_PATH_VARIABLE]),
+            keep,
+            context.clock.wall(),
+            is_quiesced=flags.still,
+            plan_upload=plan_upload,
         )
 
 
@@ -159,7 +166,6 @@ async def _serve_backup_store(_: Context, flags: argparse.Namespace) -> None:
 COMMANDS = tuple(
     Command(name=name, summary=summary, arguments=arguments, run=run, needs_node=False, is_internal=True)
     for name, summary, arguments, run in (
-        ("save", "back up a volume", _add_save_arguments, _save_volume_backup),
         ("fill", "fill a volume from its backup", _add_restore_arguments, _restore_volume_from_backup),
         ("list-snapshots", "print a repository's backups as JSON", _add_repository_arguments, _print_snapshots),
         ("inspect-repository", "print backups or the failure to list them", _add_repository_arguments, _print_listing),

@@ -135,7 +135,7 @@ async def _back_up_volume(context: Context, flags: argparse.Namespace) -> None:
 
 @declare_command("key", "show the encryption key of all volume backups")
 async def _print_backup_key(context: Context, _: argparse.Namespace) -> None:
-    from swarmbus.features.volume_backups.workflows.jobs import read_encryption_key  # noqa: PLC0415 - slow to import
+    from swarmbus.features.volume_backups.workflows.repositories import read_encryption_key  # noqa: PLC0415 - slow to import
 
     context.output.print_line(await read_encryption_key(context))
 

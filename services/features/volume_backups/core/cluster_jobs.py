@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import is_older_than_stack
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
 from swarmbus.features.volume_backups.core.stores import iter_backup_jobs
 from swarmbus.features.volume_backups.records import (
@@ -45,7 +46,6 @@ from swarmbus.kit.model.specs import (
     ContainerSpec,
     ReplicatedJob,
     RestartPolicy,
-    SecretReference,
     ServiceSpec,
     TaskSpec,
     VolumeCopy,
@@ -80,24 +80,6 @@ _RETRY: Final = RestartPolicy(condition=RestartCondition.ON_FAILURE, delay_s=15.
 _REQUESTS: Final = frozenset({KEEP_CURRENT, LOST_SNAPSHOT, REQUEST, SKIP_UNCHANGED})
 """The variables through which a command passes a request to a job's next run."""
 _VOLUME_NAME_MAX: Final = 38
-
-
-class ClusterDestination(Value, frozen=True, kw_only=True):
-    """The location of one cluster's backups, and what a task needs to open them."""
-
-    to: str
-    """``DESTINATION/CLUSTER_ID``."""
-    secrets: tuple[SecretReference, ...]
-    """For the state store: the storage credentials, and the data key as the file ``RECOVERY_KEY``."""
-    image: str
-    """The runtime with restic."""
-    access: SecretReference | None = None
-    """The file ``ACCESS``. A cluster has it from when no node runs 0.5.0."""
-
-    @property
-    def task_secrets(self) -> tuple[SecretReference, ...]:
-        """The secrets of every task other than the state store."""
-        return (self.access,) if self.access else self.secrets
 
 
 class ItemCoverage(Value, frozen=True, kw_only=True):

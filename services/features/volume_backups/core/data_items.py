@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import Self
 
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy

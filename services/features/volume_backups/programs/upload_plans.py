@@ -1,12 +1,10 @@
-"""Defines the part with which another feature inspects its volumes before each backup."""
+"""Defines the result of inspecting a volume before its backup, which only a database's job does."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import ClassVar
 
-from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.value import Value
 
 
@@ -26,18 +24,5 @@ class UploadPlan(Value, frozen=True, kw_only=True):
     """The time up to which the data is complete. A job with ``SKIP_UNCHANGED`` reports it as its last backup's time."""
 
 
-class UploadsPart(FeaturePart, frozen=True, kw_only=True):
-    """Runs in every backup job."""
-
-    MODULE: ClassVar[str] = "uploads"
-
-    plan_upload: Callable[[Path, Mapping[str, str]], UploadPlan | None]
-    """Takes the volume's directory and the job's environment, and returns None for another feature's volume.
-
-    A SwarmError fails the job.
-    """
-
-
-def plan_upload(directory: Path, environment: Mapping[str, str]) -> UploadPlan:
-    plans = (part.plan_upload(directory, environment) for part in load_parts(UploadsPart))
-    return next((each for each in plans if each is not None), UploadPlan())
+PlanUpload = Callable[[Path, Mapping[str, str]], UploadPlan]
+"""Takes the volume's directory and the job's environment. A SwarmError fails the job."""

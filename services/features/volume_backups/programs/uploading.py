@@ -49,7 +49,7 @@ from swarmbus.features.volume_backups.programs.change_detection import (
 from swarmbus.features.volume_backups.programs.instant_uploads import Outcome, Request, Run, upload_instant
 from swarmbus.features.volume_backups.programs.link_targets import check_link_targets
 from swarmbus.features.volume_backups.programs.restic import CLUSTER_MAINTENANCE_SIZE, ResticRepository, SnapshotListing
-from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, plan_upload
+from swarmbus.features.volume_backups.programs.upload_plans import PlanUpload, UploadPlan
 from swarmbus.features.volume_backups.programs.upload_slots import count_upload_slots, hold_upload_slot
 from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT
 from swarmbus.features.volume_backups.task_messages import EARLIER_INSTANT, format_branch_conflict, format_inconsistency
@@ -81,12 +81,18 @@ def check_repository_usable(repository: ResticRepository) -> None:
 
 
 def back_up_volume(
-    repository: ResticRepository, directory: Path, keep: Sequence[str], now: float, *, is_quiesced: bool
+    repository: ResticRepository,
+    directory: Path,
+    keep: Sequence[str],
+    now: float,
+    *,
+    is_quiesced: bool,
+    plan_upload: PlanUpload = lambda *_: UploadPlan(),
 ) -> SavedVolume | None:
     """Back up a volume, and record the repository's backups for the agent; raises a SwarmError.
 
-    If ``is_quiesced``, the tasks that write to the volume are stopped until it has been read. Returns None if the
-    volume's feature skips the upload.
+    If ``is_quiesced``, the tasks that write to the volume are stopped until it has been read. Returns None if
+    ``plan_upload`` skips the upload.
     """
     with suppress(FileNotFoundError):
         print(_task_file_path(volume_copies.HOOK_OUTPUT_FILE).read_text(), end="", flush=True)

@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmbus.client.build import service_spec
 from swarmbus.features.volume_backups.core import cluster_jobs
 from swarmbus.features.volume_backups.core.branches import Snapshot
+from swarmbus.features.volume_backups.core.cluster_location import SETTINGS_NAME, ClusterDestination, ClusterLocation
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
 from swarmbus.features.volume_backups.core.listings import (
     INSPECT_REPOSITORY,
@@ -27,14 +27,15 @@ from swarmbus.features.volume_backups.records import (
 )
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows import jobs
+from swarmbus.features.volume_backups.workflows.repositories import BackupRepository, open_reader
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Unavailable
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import DOCKER, VolumeKey, get_volume_reference_names, is_volume_name
+from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.operations.context import Context
-from swarmbus.operations.system_services import with_secrets
-from swarmbus.operations.temporary_tasks import TemporaryTask, open_temporary_task
+from swarmbus.operations.temporary_tasks import TemporaryTask
 
 LISTINGS_MAX: Final = 4
 """The number of repositories that are listed concurrently."""
@@ -48,6 +49,33 @@ class ClusterCopy(NamedTuple):
     listing: Listing
     selection: SnapshotSelector
     """The request, limited to the time for which the source counts."""
+
+
+async def get_destination(context: Context, location: ClusterLocation, cluster_id: str = "") -> ClusterDestination:
+    """Return the destination of a cluster, by default this one. Raises FailedPrecondition if a secret is missing."""
+    current = {each.name.lower(): each for each in await context.client.secrets.list() if each.superseded_by is None}
+    return location.build_destination(lambda name: current.get(name.lower()), cluster_id)
+
+
+async def fetch_cluster_sources(context: Context) -> list[RecoverySource]:
+    """Return the backups of this cluster and its predecessors, or none without a destination or the admin role."""
+    if not await context.is_admin():
+        return []
+    try:
+        record = await context.client.resources.get(SETTINGS_NAME)
+    except NotFound:
+        return []
+    if (location := decode_json_or_none(record.spec.payload, ClusterLocation)) is None:
+        return []
+    clusters = ((location.cluster_id, None), *((each.cluster_id, each.until) for each in location.predecessors))
+    try:
+        return [
+            RecoverySource(destination=await get_destination(context, location, cluster_id), until=until)
+            for cluster_id, until in clusters
+        ]
+    except FailedPrecondition as error:  # Disabled backups that lack a secret must not prevent other restores.
+        context.output.print_to_stderr(f"warning: cannot read the cluster's backups: {error}")
+        return []
 
 
 def names_cluster_destination(text: str, to: str, own: Service | None, *, has_secrets: bool) -> bool:
@@ -100,10 +128,8 @@ async def update_cluster_job(context: Context, job: Service, options: BackupOpti
     return updated
 
 
-def get_source_repository(source: RecoverySource, name: str) -> jobs.BackupRepository:
-    return jobs.BackupRepository(
-        name, (source.destination.to,), source.destination.task_secrets, source.destination.image
-    )
+def get_source_repository(source: RecoverySource, name: str) -> BackupRepository:
+    return BackupRepository(name, (source.destination.to,), source.destination.task_secrets, source.destination.image)
 
 
 def name_repositories(volume: str, job: Service | None) -> dict[VolumeKey, str]:
@@ -156,10 +182,8 @@ async def open_listings(
     context: Context, sources: Sequence[RecoverySource], noun: str = "volumes"
 ) -> AsyncIterator[SourceReader]:
     """Yield a reader of repositories. One task serves all sources, because they share their secrets."""
-    first = sources[0].destination
-    spec = with_secrets(service_spec(f"list-backups-of-{noun}", command=("true",)), first.task_secrets)
-    spec = jobs.constrain_reader(jobs.with_image(spec, first.image))
-    async with open_temporary_task(context, spec, f"list the backups of {noun}") as task:
+    first = get_source_repository(sources[0], "")
+    async with open_reader(context, first, f"of-{noun}", f"list the backups of {noun}") as task:
         yield SourceReader(task, sources)
 
 

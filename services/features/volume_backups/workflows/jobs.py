@@ -7,9 +7,8 @@ on a node.
 from __future__ import annotations
 
 import re
-import secrets
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -26,12 +25,8 @@ from swarmbus.features.volume_backups.records import (
     RETENTION_TAG,
     SAVE,
     SKIP_UNCHANGED,
-    STORE,
 )
 from swarmbus.features.volume_backups.spec.destinations import (
-    STORE_VOLUME,
-    Destination,
-    NodeDestination,
     parse_destination,
 )
 from swarmbus.features.volume_backups.spec.options import BackupOptions
@@ -39,9 +34,13 @@ from swarmbus.features.volume_backups.system_tasks import (
     REPLACED_NODE,
     TESTED_VOLUME,
     Backup,
-    BackupStore,
     Restore,
     is_cluster_job,
+)
+from swarmbus.features.volume_backups.workflows.repositories import (
+    BackupRepository,
+    get_backup_secret_references,
+    prepare_destination_args,
 )
 from swarmbus.features.volume_backups.workflows.settings import (
     BackupJobSettings,
@@ -50,23 +49,16 @@ from swarmbus.features.volume_backups.workflows.settings import (
     format_settings,
     get_job_settings,
 )
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, reject
-from swarmbus.kit.model.objects import Node, Secret, Service, get_allocated_ports
-from swarmbus.kit.model.security.system_secrets import build_secret_reference
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.spec_edits import replace_container, replace_task
 from swarmbus.kit.model.specs import (
-    Annotations,
-    IngressConfig,
-    Mount,
-    PortConfig,
     ReplicatedJob,
     RestartPolicy,
     SecretReference,
-    SecretSpec,
     ServiceSpec,
     VolumeCopy,
 )
-from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
+from swarmbus.kit.model.states import RestartCondition
 from swarmbus.kit.model.storage.local_volumes import (
     NODE_ENGINE_NAME,
     VolumeKey,
@@ -75,9 +67,7 @@ from swarmbus.kit.model.storage.local_volumes import (
 )
 from swarmbus.kit.model.syntax.wildcards import extract_slot_number
 from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
-from swarmbus.kit.model.workloads.manager_tasks import constrain_to_managers
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
-from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
 from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.system_services import (
@@ -87,12 +77,7 @@ from swarmbus.operations.system_services import (
     with_secrets,
 )
 
-PORT: Final = "backups"
-FIRST_PORT: Final = 4260
-"""The default port of a backup store."""
 RETRY: Final = RestartPolicy(condition=RestartCondition.ON_FAILURE, delay_s=60.0, max_attempts=2)
-KEY_READER_NAME: Final = "read-backup-key"
-READY_TIMEOUT_S: Final = 60.0
 SLOT: Final = re.compile(r"{{\s*\.Task\.Slot\s*}}")
 SERVICE: Final = re.compile(r"{{\s*\.Service\.Name\s*}}")
 _OWN_SNAPSHOTS: Final = f"{RETENTION_TAG}={JOB_TAG_PREFIX}" + "{{.Service.ID}}"
@@ -124,17 +109,6 @@ def choose_repository_name(services: Iterable[Service], key: VolumeKey) -> str:
     while name.lower() in map(str.lower, names.values()):
         name = f"{key.engine or NODE_ENGINE_NAME}-{name}"
     return name
-
-
-class BackupRepository(NamedTuple):
-    """The location of a volume's backups."""
-
-    repository: str
-    where: tuple[str, ...]
-    """The destination arguments: the location and, for a directory on a node, the port of its backup store."""
-    given: tuple[SecretReference, ...]
-    image: str = ""
-    """For the cluster's destination, the runtime with restic, because the nodes may have none."""
 
 
 def get_job_repository(service: Service) -> BackupRepository:
@@ -309,156 +283,10 @@ def build_restore_job_spec(
     env: Mapping[str, str],
 ) -> ServiceSpec:
     """Return a job, called ``name``, that restores a backup as the volume ``key``."""
-    command = (*FILL, *args, source.repository, *source.where)
+    command = (*FILL, *args, *source.arguments)
     spec = with_secrets(service_spec(name, command=command, restart=ONCE, constraints=constraints), source.given)
-    container = replace(spec.task.container, env=tuple(f"{variable}={value}" for variable, value in env.items()))
+    container = replace(spec.task.container, image=source.image, env=tuple(map("=".join, env.items())))
     copied = VolumeCopy(name=key.name, engine=key.engine, is_new=True)
     spec = replace(spec, mode=ReplicatedJob(), task=replace(spec.task, container=container, copies=copied))
     kind = Restore(volume=key, tested=env.get(TESTED_VOLUME, ""), replaces=env.get(REPLACED_NODE))
     return declare_system_task(spec, kind)
-
-
-def with_image(spec: ServiceSpec, image: str) -> ServiceSpec:
-    """Return the spec of a job that takes restic from the runtime ``RESTIC_RUNTIME`` of an image."""
-    return replace_container(spec, image=image)
-
-
-def constrain_reader(spec: ServiceSpec) -> ServiceSpec:
-    """Return the spec of a temporary task, which runs on a manager if it can read all of the cluster's repositories."""
-    is_cluster = any(each.target.name in {ACCESS, RECOVERY_KEY} for each in spec.task.container.secrets)
-    return constrain_to_managers(spec) if is_cluster else spec
-
-
-async def ensure_generated_secret(context: Context, name: str) -> tuple[Secret, bool]:
-    """Get or create a randomly generated cluster secret. Return the secret and whether it was created."""
-    try:
-        return await context.client.secrets.get(name), False
-    except NotFound:
-        spec = SecretSpec(annotations=Annotations(name=name), data=secrets.token_urlsafe(32).encode())
-        try:
-            return await context.client.secrets.create(spec), True
-        except AlreadyExists:
-            return await context.client.secrets.get(name), False
-
-
-async def read_encryption_key(context: Context) -> str:
-    """Return the backup encryption key.
-
-    No API returns secret data, so a temporary task reads the key. The key never appears in a log or an argument.
-    """
-    client = context.client
-    known = build_secret_reference(await _require_encryption_key(context), KEY)
-    name = choose_unused_service_name(await client.services.list(), KEY_READER_NAME)
-    created = await client.services.create(with_secrets(service_spec(name, command=("sleep", "60")), [known]))
-    try:
-        await client.services.wait(created.id, timeout_s=READY_TIMEOUT_S)
-        task = next(each for each in await client.services.tasks(created.id) if each.status.state is TaskState.RUNNING)
-        code, out, err = await client.exec.run(task.id, ("sh", "-c", f'cat "$SWARMBUS_SECRETS_DIR/{KEY}"'))
-    finally:
-        await client.services.remove(created.id)
-    if code != 0:
-        raise FailedPrecondition(f"cannot read the backup key: {err.decode(errors='replace').strip()}")
-    return out.decode()
-
-
-async def get_backup_secret_references(
-    context: Context, destination: Destination | None, given: Mapping[str, str], *, creates_key: bool
-) -> list[SecretReference]:
-    """Return the secret references for a backup. ``given`` has the destination's credentials.
-
-    If the encryption key is created, tell the user how to display it.
-    """
-    missing, found = [], []
-    for variable, name in given.items():
-        try:
-            found.append(build_secret_reference(await context.client.secrets.get(name), variable))
-        except NotFound:
-            hint = f"`swarmctl secret create {name} FILE`"
-            missing.append(
-                Problem(path="--secret", reason="refers to a secret that does not exist", value=name, hint=hint)
-            )
-    reject(missing)
-    key, is_new = (
-        await ensure_generated_secret(context, KEY) if creates_key else (await _require_encryption_key(context), False)
-    )
-    if is_new:
-        context.output.print_to_stderr(
-            "backups are encrypted: run `swarmctl volume key` and store the key safely, in case the cluster is lost"
-        )
-    found.append(build_secret_reference(key, KEY))
-    if isinstance(destination, NodeDestination):
-        found.append(
-            build_secret_reference(
-                (await ensure_generated_secret(context, BACKUP_SERVER_SECRET))[0], BACKUP_SERVER_SECRET
-            )
-        )
-    return found
-
-
-async def _require_encryption_key(context: Context) -> Secret:
-    try:
-        return await context.client.secrets.get(KEY)
-    except NotFound as error:
-        error.add_note(
-            "get the key with `swarmctl volume key` on the cluster that created the backups, then run `swarmctl "
-            f"secret create {KEY} FILE`"
-        )
-        raise
-
-
-async def prepare_destination_args(
-    context: Context, text: str, destination: Destination, given: Sequence[SecretReference]
-) -> tuple[str, ...]:
-    """Return the arguments for a destination. For a directory on a node, create its backup store if needed."""
-    if not isinstance(destination, NodeDestination):
-        return (text,)
-    return text, str(get_backup_store_port(await ensure_backup_store(context, destination, given[-1])))
-
-
-async def ensure_backup_store(context: Context, destination: NodeDestination, store_secret: SecretReference) -> Service:
-    """Return the backup store for a directory on a node, and create the store if it doesn't exist."""
-    client = context.client
-    node = await client.nodes.get(destination.node)
-    services = await client.services.list()
-    found = find_backup_store(services, node, destination)
-    if found is not None:
-        return found
-    port = PortConfig(name=PORT, target_port=FIRST_PORT, ingress=IngressConfig(addresses=(LOOPBACK,)))
-    name = choose_backup_store_name(services, node, destination)
-    context.output.print_to_stderr(
-        f"creating service {name}, which stores backups in {destination.path} on {node.name}"
-    )
-    has_volume = destination.path == STORE_VOLUME
-    directory = "{{.Task.Volume}}/repositories" if has_volume else destination.path
-    spec = service_spec(
-        name,
-        command=(*STORE, f'{{{{.Task.Port "{PORT}"}}}}', directory),
-        ports=(port,),
-        constraints=(f"node.id=={node.id}",),
-    )
-    if has_volume:
-        mount = Mount(type=MountType.VOLUME, source=f"backups-{node.id}", target="/backup-store")
-        spec = replace_container(spec, mounts=(mount,))
-    kind = BackupStore(node_id=node.id, path=destination.path)
-    created = await client.services.create(declare_system_task(with_secrets(spec, [store_secret]), kind))
-    await client.services.wait(created.id, timeout_s=READY_TIMEOUT_S, stable_s=0.5)
-    return await client.services.get(created.id)
-
-
-def find_backup_store(services: Iterable[Service], node: Node, destination: NodeDestination) -> Service | None:
-    """Return the backup store for a directory on a node, or None if there isn't one."""
-    wanted = BackupStore(node_id=node.id, path=destination.path)
-    return next((each for each in services if classify_system_task(each.spec) == wanted), None)
-
-
-def choose_backup_store_name(services: Iterable[Service], node: Node, destination: NodeDestination) -> str:
-    return choose_unused_service_name(services, build_service_name("backups", f"{node.name}{destination.path}"))
-
-
-def get_backup_store_port(service: Service) -> int:
-    """Return the port at which every node can reach a backup store."""
-    ports = get_allocated_ports(service)
-    found = next((port.published_port for port in ports if port.name == PORT), 0)
-    if not found:
-        raise FailedPrecondition(f"service {service.name} publishes no port {PORT!r}")
-    return found

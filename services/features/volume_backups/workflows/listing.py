@@ -8,7 +8,7 @@ from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
 from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, INCONSISTENT
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.features.volume_backups.workflows import backup, cluster_copies
-from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources
+from swarmbus.features.volume_backups.workflows.cluster_copies import fetch_cluster_sources
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE
 from swarmbus.kit.model.objects import JobStatus, SavedVolume

@@ -40,7 +40,8 @@ from swarmbus.features.volume_backups.workflows.backup import (
     parse_secret_options,
     wait_for_run,
 )
-from swarmbus.features.volume_backups.workflows.recovery_parts import fetch_cluster_sources
+from swarmbus.features.volume_backups.workflows.cluster_copies import fetch_cluster_sources
+from swarmbus.features.volume_backups.workflows.repositories import BackupRepository, open_repository
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
@@ -276,7 +277,7 @@ def describe_snapshot(snapshot: SavedVolume) -> str:
 class BackupSelection(NamedTuple):
     """Which backup to restore, and from where."""
 
-    source: jobs.BackupRepository
+    source: BackupRepository
     selection: SnapshotSelector
     listed: tuple[SavedVolume, ...] = ()
     """The snapshots that ``volume backups`` shows."""
@@ -321,12 +322,8 @@ async def start_restore(
     args: Iterable[str],
     constraints: Iterable[str],
     env: Mapping[str, str],
-    image: str = "",
 ) -> Service:
-    """Create the job that restores a backup as the volume ``key``, replacing any earlier job for that volume.
-
-    ``image`` has the job's restic, if it doesn't use the one of its node.
-    """
+    """Create the job that restores a backup as the volume ``key``, replacing any earlier job for that volume."""
     services = context.client.services
     # This also removes a failed earlier restore job, which was left in the cluster so that its logs could be read.
     await system_services.cancel_moves_and_restores(context, key)
@@ -335,8 +332,7 @@ async def start_restore(
     )
     env = {**env, SELECTION: msgspec.json.encode(request.selection).decode()}
     args = (*args, f"{CHECK_DATABASES}={request.contents}") if request.contents else args
-    spec = jobs.build_restore_job_spec(name, key, request.source, args, constraints, env)
-    return await services.create(jobs.with_image(spec, image or request.source.image))
+    return await services.create(jobs.build_restore_job_spec(name, key, request.source, args, constraints, env))
 
 
 async def finish_restore(context: Context, request: BackupSelection, job: Service) -> RestoredSnapshot:
@@ -395,17 +391,17 @@ async def _find_backup(context: Context, volume: str, options: RestoreOptions) -
     prefix, _, name = volume.rpartition("/")
     if prefix not in {"", DOCKER, NODE_ENGINE_NAME} or not is_volume_name(name):
         raise InvalidArgument.at("volume", "must be NAME, docker/NAME, or node/NAME", volume)
-    destination, reading = parse_destination(options.source, "--from"), ErrorCollector()
+    parse_destination(options.source, "--from")
+    reading = ErrorCollector()
     secrets = parse_secret_options(reading, options.secrets)
     reading.raise_if_errors()
     selection = build_snapshot_selector(options.at, name, (), context.clock.wall())
     engine = prefix or await _infer_volume_engine(context, name)
     key = VolumeKey(engine="" if engine == NODE_ENGINE_NAME else engine, name=name)
-    given = await jobs.get_backup_secret_references(context, destination, secrets, creates_key=False)
-    where = await jobs.prepare_destination_args(context, options.source, destination, given)
     local_job = jobs.find_backup_job(await context.client.services.list(), key)
     repository = name if local_job is None else jobs.get_job_repository(local_job).repository
-    return key, BackupSelection(jobs.BackupRepository(repository, where, tuple(given)), selection)
+    source = await open_repository(context, repository, options.source, secrets, creates_key=False)
+    return key, BackupSelection(source, selection)
 
 
 async def _find_cluster_backup(

@@ -8,7 +8,7 @@ from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, KEY
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.stack_keys import StackBackup
-from swarmbus.features.volume_backups.workflows import jobs
+from swarmbus.features.volume_backups.workflows import jobs, repositories
 from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.features.volume_backups.workflows.stack_jobs import encode_backups
 from swarmbus.kit.errors import InvalidArgument
@@ -84,15 +84,18 @@ class _BackupPlanner:
                 self._plan_builtin_secret(BACKUP_SERVER_SECRET, "grants access to the backup directories on nodes")
             )
             node = await context.client.nodes.get(options.destination.node)
-            store_service = jobs.find_backup_store(self._services, node, options.destination)
+            store_service = repositories.find_backup_store(self._services, node, options.destination)
             if store_service is None:
                 self._add_step(
                     PlanAction.CREATE,
                     "service",
-                    jobs.choose_backup_store_name(self._services, node, options.destination),
+                    repositories.choose_backup_store_name(self._services, node, options.destination),
                     f"stores backups in {options.to}",
                 )
-            destination = (options.to, str(0 if store_service is None else jobs.get_backup_store_port(store_service)))
+            destination = (
+                options.to,
+                str(0 if store_service is None else repositories.get_backup_store_port(store_service)),
+            )
         known = jobs.find_backup_job(self._services, key)
         job = jobs.apply_backup_options(
             jobs.build_default_backup_job(self._services, key) if known is None else known.spec,

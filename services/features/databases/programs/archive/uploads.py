@@ -18,7 +18,7 @@ from swarmbus.features.databases.core.remote_copies import format_periods_tag, p
 from swarmbus.features.databases.programs.archive.files import describe_archive, list_segment_files
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.task_contract import APPEND_DIRECTORY, Period
-from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, UploadsPart
+from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import EXTRA_TAGS, RESTIC_RUNTIME, SKIP_UNCHANGED
 from swarmbus.kit.errors import DataLoss
 from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, RESULT
@@ -30,12 +30,12 @@ _TIMESTAMP_STEP_S: Final = 2.0
 _SKIPPED: Final = UploadPlan(skip_reason="the archive has no complete base backup yet")
 
 
-def _plan_upload(directory: Path, environment: Mapping[str, str]) -> UploadPlan | None:
+def plan_upload(directory: Path, environment: Mapping[str, str]) -> UploadPlan:
     tags = parse_copy_tags(environment.get(EXTRA_TAGS, "").split(","))
     if tags is None:
-        return None
+        return UploadPlan()
     if tags.engine is Engine.VALKEY:
-        return _plan_dump(directory, environment) if environment.get(SKIP_UNCHANGED) else None
+        return _plan_dump(directory, environment) if environment.get(SKIP_UNCHANGED) else UploadPlan()
     try:
         manifest = decode_manifest(_read_regular_file(directory / MANIFEST_FILE))
     except FileNotFoundError:
@@ -98,6 +98,3 @@ def _read_regular_file(path: Path) -> bytes:
         if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
             raise DataLoss(f"the archive's {path.name} is not a regular file")
         return file.read(_MANIFEST_BYTES_MAX)
-
-
-PART: Final = UploadsPart(plan_upload=_plan_upload)
