@@ -43,7 +43,7 @@ from swarmbus.kit.model.objects import Cluster, Node
 from swarmbus.kit.model.security.credential_text import redact_credentials
 from swarmbus.kit.runtime.host.processes import close_inherited_descriptors
 from swarmbus.kit.runtime.log import Log, load_logger, set_up
-from swarmbus.supervisor.core.plan import get_process_package, load_feature_processes
+from swarmbus.supervisor.core.plan import get_process_package
 from swarmbus.supervisor.release_snapshot import redirect_imports_to
 
 NAME_BYTES_MAX = 64
@@ -84,7 +84,6 @@ def load() -> None:
     # decoders.
     generate_key()
     load_logger()
-    load_feature_processes()
     redact_credentials("a line that is long enough to compile the patterns")
     _warm_up_certificate_code()
     for kind in (Order, WatchItem, Assignments, Cluster, Node):

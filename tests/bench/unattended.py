@@ -57,7 +57,7 @@ PRELOADED = (
     "tests.support.nodes.swarm",
     "tests.support.third_party.docker_engine",
     "swarmbus.cli.stack.deploy_command",
-    "swarmbus.features.applications.source_builds",
+    "swarmbus.features.applications.stack_builds",
     "swarmbus.features.databases.workflows.stack_plan",
 )
 """Each command is forked from a process that has these modules, because importing them takes most of its CPU time."""

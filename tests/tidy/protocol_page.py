@@ -9,11 +9,10 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from swarmbus.kit.bus.api import Meta
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.method import ANYONE, MANAGER, PROTOCOL, WORKER, Call, Feed, Owner
 from swarmbus.kit.messages.registry import METHODS
 from swarmbus.kit.model.value import Value
-from swarmbus.supervisor.core.process_part import ProcessPart
+from swarmbus.supervisor.core.plan import FEATURE_PROCESSES, get_process_package
 
 PAGE = Path(__file__).parents[2] / "docs" / "internals" / "protocol.md"
 
@@ -100,7 +99,7 @@ def _get_process_name(method: Any) -> str:
     if method.owner is not Owner.FEATURE:
         return method.owner
     module = _types(method)[0].__module__
-    return next(part.name for part in load_parts(ProcessPart) if module.startswith(f"{part.package}."))
+    return next(name for name in FEATURE_PROCESSES if module.startswith(f"{get_process_package(name)}."))
 
 
 def _collect(kind: Any, values: dict[type[Value], None]) -> None:

@@ -22,7 +22,6 @@ from swarmbus.kit.errors import (
     SwarmError,
     get_hints,
 )
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.parsing import parse_duration_s, parse_optional
 from swarmbus.kit.model.releases.verify_settings import parse_check_path
 from swarmbus.kit.model.status.progress import Progress
@@ -42,8 +41,8 @@ from swarmbus.releases.workflows.planning.plan import (
     format_whole_difference,
 )
 from swarmbus.releases.workflows.planning.planner import plan_stack
-from swarmbus.releases.workflows.rollout.checks_part import ReleaseChecksPart
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.rollout.server_checks import load_server_checks
 from swarmbus.releases.workflows.stack.options import DeployOptions, parse_failure_action
 from swarmbus.spec.stack.file import StackFile
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
@@ -103,8 +102,7 @@ class CommandDeployment(Deployment):
         """Print the warnings about a server's settings, which only the next command to run may follow."""
         note = self.context.output.print_to_stderr
         if not self.options.wait and self.number and not self.status.errors:
-            for part in load_parts(ReleaseChecksPart):
-                await part.warn_if_unchecked(self.context, stack)
+            await load_server_checks().warn_if_unchecked(self.context, stack)
         for line in format_reports(self.status):
             note(line)
 

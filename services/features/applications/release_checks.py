@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from swarmbus.features.applications.core import app_settings, log_hints
 from swarmbus.features.applications.workflows.checks import allowed_hosts, error_pages, settings_check
-from swarmbus.releases.workflows.rollout.checks_part import ReleaseChecksPart
+from swarmbus.releases.workflows.rollout.server_checks import ServerChecks
 
-PART = ReleaseChecksPart(
+CHECKS = ServerChecks(
     has_settings=lambda spec, plan: app_settings.may_run_django(spec, is_built=spec.annotations.name in plan.built),
     check_settings=settings_check.check_settings,
     warn_if_unchecked=settings_check.warn_if_unchecked,
-    host_setting="ALLOWED_HOSTS",
     has_allowed_hosts=lambda spec: bool(allowed_hosts.find_allowed_hosts(spec)),
     has_host_error_page=error_pages.has_host_error_page,
     list_host_hints=allowed_hosts.list_host_hints,

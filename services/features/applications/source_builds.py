@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders import sensitive_files, source_files
@@ -17,7 +18,7 @@ from swarmbus.features.applications.builders.architectures import (
 )
 from swarmbus.features.applications.builders.build_step import select_credentials
 from swarmbus.features.applications.builders.node.language import predict_foreign_modules
-from swarmbus.features.applications.cluster_builds.dockerfile.client import build_dockerfile
+from swarmbus.features.applications.cluster_builds.build_requests import SourceBuild
 from swarmbus.features.applications.cluster_builds.image_build import build_app_image
 from swarmbus.features.applications.cluster_builds.input_digest import hash_build_inputs
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
@@ -33,15 +34,46 @@ from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.core.build_inputs import collect_values, record_variables
 from swarmbus.features.applications.workflows.source.app_source import compute_version_name
 from swarmbus.kit.model.releases.build_records import BuildVariables
+from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.text import format_names
 from swarmbus.operations.context import Context
 from swarmbus.releases.core.build_arguments import hash_arguments
-from swarmbus.releases.workflows.planning.build import NodeImage, PackagedApp, SourceBuild, SourceBuildsPart
+from swarmbus.releases.workflows.planning.build import BuiltApp
 from swarmbus.releases.workflows.stack.versions import choose_image_tag
 from swarmbus.spec.stack.build import ImageBuildOptions
 
 
-async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions]) -> None:
+class NodeImage(Struct):
+    """An image in a build task, which occupies its node until the image is stored or released."""
+
+    image_id: str
+    platforms: tuple[Platform, ...]
+    store_image: Callable[[str], Awaitable[tuple[int, str]]]
+    release: Callable[[], Awaitable[None]]
+    _stored: tuple[int, str] | None = None
+
+    async def store(self) -> tuple[int, str]:
+        """Move the image to the image store, once. Return the port at which nodes pull it, and its digest."""
+        if self._stored is None:
+            self._stored = await self.store_image(self.image_id)
+            await self.release()
+        return self._stored
+
+
+class PackagedApp(BuiltApp, frozen=True, kw_only=True):
+    """An application that is packaged and ready to upload."""
+
+    program: PackedApplication | NodeImage
+    stack: str
+    """The stack whose part of the image store receives the application, or empty for the cluster's own store."""
+    pins: Mapping[str, str]
+    """The versions that the build selected."""
+    is_trusted: bool
+    """Whether the build ran on this computer, or in a task whose cache no operator can change."""
+    variables: BuildVariables | None
+
+
+async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions]) -> None:
     """Warn about secret files that aren't uploaded."""
     selections = dict.fromkeys((x.folder, x.include, x.secret_files) for x in builds.values() if x.folder is not None)
     for selection in selections:
@@ -61,7 +93,7 @@ async def _warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpt
 
 
 @asynccontextmanager
-async def _package_directory(context: Context, source: SourceBuild) -> AsyncIterator[PackagedApp]:
+async def package_directory(context: Context, source: SourceBuild) -> AsyncIterator[PackagedApp]:
     assert source.build.folder is not None, "the caller selects the builds of native processes"
     log = source.log
     for variables in (os.environ, (await select_variables(context, source, on_cluster=True))[0]):
@@ -107,16 +139,16 @@ async def _package_directory(context: Context, source: SourceBuild) -> AsyncIter
         version = await asyncio.to_thread(compute_version_name, source.build.folder, context.clock)
         log.add("\n".join((*result.summaries, *(f"warning: {each}" for each in result.warnings), f"built {version}")))
         yield PackagedApp(
-            image,
-            choose_image_tag(version, result.image_id.removeprefix("sha256:")[:12], source.existing),
-            result.summaries,
-            result.warnings,
+            program=image,
+            tag=choose_image_tag(version, result.image_id.removeprefix("sha256:")[:12], source.existing),
+            summaries=result.summaries,
+            warnings=result.warnings,
             # Only confined processes can run from the stack's own area of the image store. Admins use it too, so that
             # the image's name doesn't depend on the user.
-            source.stack if source.is_confined else "",
-            result.runtimes,
-            result.advice,
-            result.pins,
+            stack=source.stack if source.is_confined else "",
+            runtimes=result.runtimes,
+            advice=result.advice,
+            pins=result.pins,
             is_trusted=not (isinstance(image, NodeImage) and await is_open_to_operators(context, source)),
             variables=await _record_variables(context, source, result, on_cluster=isinstance(image, NodeImage)),
         )
@@ -134,14 +166,6 @@ async def _record_variables(
     return replace(recorded, secrets=source.options.build_secrets, arguments=hash_arguments(source.build.args))
 
 
-async def _hash_inputs(context: Context, source: SourceBuild) -> str:
+async def hash_inputs(context: Context, source: SourceBuild) -> str:
     with hints_for_app(source.stack, source.deploy_command):
         return await hash_build_inputs(context, source)
-
-
-PART = SourceBuildsPart(
-    warn_about_files=_warn_about_files,
-    package_directory=_package_directory,
-    build_dockerfile=build_dockerfile,
-    hash_inputs=_hash_inputs,
-)

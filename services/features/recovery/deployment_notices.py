@@ -14,10 +14,9 @@ from swarmbus.kit.model.objects_part import get_data_store_name
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.operations.context import Context
-from swarmbus.operations.notices_part import DeploymentNoticesPart
 
 
-async def _suggest_backups(context: Context, stack: str, earlier: Sequence[Service]) -> None:
+async def suggest_backups(context: Context, stack: str, earlier: Sequence[Service]) -> None:
     before = [each for each in earlier if get_stack_name(each) == stack]
     # An application's setup creates its database before the first deployment.
     if any(map(_has_data, before)) and not all(get_data_store_name(each.spec.annotations) for each in before):
@@ -36,6 +35,3 @@ async def _suggest_backups(context: Context, stack: str, earlier: Sequence[Servi
 
 def _has_data(service: Service) -> bool:
     return any(not each.is_optional for each in list_slot_volume_mounts(service.spec, service.id, 1))
-
-
-PART = DeploymentNoticesPart(print_notices=_suggest_backups)

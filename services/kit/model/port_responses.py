@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from enum import IntEnum
 from http import HTTPStatus
 from typing import Final, NamedTuple
@@ -79,13 +78,12 @@ class HttpResult(NamedTuple):
             return "it redirects to HTTPS, which this port doesn't serve"
         return str(self) if self.is_error or self.status == HTTPStatus.BAD_REQUEST or self.rejected_host else ""
 
-    def format_host_hint(self, address: PublishedAddress, settings: Sequence[str]) -> str:
+    def format_host_hint(self, address: PublishedAddress) -> str:
         """Return the remedy if the host may be rejected, or an empty string."""
         if self.status != HTTPStatus.BAD_REQUEST and not self.rejected_host:
             return ""
         host = address.host.removeprefix("*")  # Lists of allowed hosts write a wildcard as a leading dot.
-        names = f" ({', '.join(settings)})" if settings else ""
-        return f"if the application restricts host names{names}, allow {host}"
+        return f"if the application restricts host names (ALLOWED_HOSTS), allow {host}"
 
     def __str__(self) -> str:
         if self.status:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from swarmbus.client.api_part import import_attribute
+from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.features import FeaturePart, load_parts
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.value import Value
@@ -98,10 +101,21 @@ _CORE_KINDS: Final = {"stack.deploy": "swarmbus.releases.workflows.deploying.ope
 class OperationsPart(FeaturePart, frozen=True, kw_only=True):
     MODULE: ClassVar[str] = "stored_operations"
 
-    kinds: Mapping[str, str]
+    kinds: Mapping[str, str] = {}
     """Each ``OperationKind`` as ``MODULE:NAME``, by its name. The leader imports only the workflows that it runs."""
+    server_checks: str = ""
+    """The ``ServerChecks`` of every release, as ``MODULE:NAME``. At most one feature has them."""
+    deployment_notice: str = ""
+    """A coroutine function with the parameters of ``print_deployment_notices``, as ``MODULE:NAME``."""
 
 
 def load_operation_kind(name: str) -> AnyOperationKind | None:
     kinds = {**part.kinds for part in load_parts(OperationsPart)} | _CORE_KINDS
     return import_attribute(kinds[name]) if name in kinds else None
+
+
+async def print_deployment_notices(context: Context, stack: str, earlier: Sequence[Service]) -> None:
+    """Print advice for a stack that doesn't expire. ``earlier`` has its services from before the deployment."""
+    for path in filter(None, (part.deployment_notice for part in load_parts(OperationsPart))):
+        with suppress(SwarmError):  # Advice must not fail a deployment, for example of a user who is limited to stacks.
+            await import_attribute(path)(context, stack, earlier)

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from importlib import import_module
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import Any, Final
 
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
-from swarmbus.kit.features import FeaturePart, load_parts
+from swarmbus.kit.features import load_parts
 from swarmbus.kit.runtime.text_files import is_allowed_path, read_file
 from swarmbus.spec.stack.file_reader import FileReader
+from swarmbus.spec.stack.stack_part import StackPart
 from swarmbus.spec.text_files import read_user_file
 
 
-class StartCommandsPart(FeaturePart, frozen=True, kw_only=True):
-    """The part of the feature that deploys source directories. Only a stack file that has one loads it."""
-
-    MODULE: ClassVar[str] = "start_commands"
-
-    find_command: Callable[[Path, str], tuple[str, ...]]
-    """Implements ``FileReader.find_start_command``."""
+def load_builder() -> Any:
+    """Return the module that handles ``build``. Raises InvalidArgument."""
+    for part in load_parts(StackPart):
+        if part.builder:
+            return import_module(part.builder)
+    raise InvalidArgument.at("build", "needs the applications feature, which this installation lacks")
 
 
 class LocalFileReader(FileReader):
@@ -41,14 +42,7 @@ class LocalFileReader(FileReader):
         return read_user_file(path, where)
 
     def find_start_command(self, directory: Path, process_type: str) -> tuple[str, ...]:
-        if parts := load_parts(StartCommandsPart):
-            return parts[0].find_command(directory, process_type)
-        raise InvalidArgument.at(
-            f"services.{process_type}.build",
-            "is a source directory, but this installation lacks the applications feature",
-            str(directory),
-            "replace build with an image, or with a command that is installed on the nodes",
-        )
+        return tuple(load_builder().find_procfile_command(directory, process_type))
 
 
 class RecordingFileReader(LocalFileReader):

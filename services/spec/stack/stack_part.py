@@ -1,4 +1,4 @@
-"""The part of a feature that adds ``x-`` keys to stack files. Like the rest of the parser, it performs no I/O."""
+"""The part of a feature that adds keys to stack files. Like the rest of the parser, it performs no I/O."""
 
 from __future__ import annotations
 
@@ -78,6 +78,8 @@ class StackPart(FeaturePart, frozen=True, kw_only=True):
 
     service_providers: tuple[ServiceProvider, ...] = ()
     volume_extensions: tuple[VolumeExtension, ...] = ()
+    builder: str = ""
+    """The name of the module that handles ``build``. Only a stack file with that key imports it."""
 
 
 @cache

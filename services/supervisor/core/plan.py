@@ -7,12 +7,8 @@ are ready.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from functools import cache
-
-from swarmbus.kit.features import load_parts
+from swarmbus.kit.features import FEATURES
 from swarmbus.kit.model.states import Role
-from swarmbus.supervisor.core.process_part import ProcessPart
 
 AGENT_HALF = ("gateway", "agent")
 """The processes that run on every node."""
@@ -21,8 +17,10 @@ MANAGER_HALF = ("raft", "ca", "dispatcher")
 CHILDREN = (*MANAGER_HALF, *AGENT_HALF)
 _OPTIONAL = ("web", "overlay")
 """``web`` runs if the node's settings enable it, and ``overlay`` once a task needs it."""
+FEATURE_PROCESSES = ("runner", *{"alerts"}.intersection(FEATURES))
+"""The processes that run on a manager while its dispatcher needs them. They never receive the node's key."""
 
-_DEPENDENCIES: dict[str, frozenset[str]] = {
+DEPENDENCIES: dict[str, frozenset[str]] = {
     "raft": frozenset(),
     "ca": frozenset({"raft"}),
     "dispatcher": frozenset(),
@@ -32,42 +30,24 @@ _DEPENDENCIES: dict[str, frozenset[str]] = {
     "agent": frozenset(),
     "web": frozenset({"gateway"}),
     "overlay": frozenset({"gateway"}),
+    **dict.fromkeys(FEATURE_PROCESSES, frozenset({"gateway", "dispatcher"})),
 }
 MANAGER_STOP_STAGES = (("dispatcher",), ("ca",), ("raft",))
-_RUNNER = ProcessPart(
-    name="runner",
-    package="swarmbus.runner",
-    dependencies=frozenset({"gateway", "dispatcher"}),
-    is_needed=lambda report: report.needs_runner,
-)
-
-
-@cache
-def load_feature_processes() -> Mapping[str, ProcessPart]:
-    """Return the runner, which runs the work of features, and the processes of the features themselves."""
-    return {part.name: part for part in (_RUNNER, *load_parts(ProcessPart))}
 
 
 def list_on_demand_processes() -> tuple[str, ...]:
     """Return the processes that run on demand. The node is ready without them, and keeps running if they fail."""
-    return (*_OPTIONAL, *load_feature_processes())
+    return (*_OPTIONAL, *FEATURE_PROCESSES)
 
 
 def list_stop_stages() -> tuple[tuple[str, ...], ...]:
     """Return the order in which processes stop. Each process stops before the processes that it is a client of."""
-    return (("agent", "web", *load_feature_processes()), ("overlay",), ("gateway", "dispatcher"), ("ca",), ("raft",))
-
-
-def get_dependencies(name: str) -> frozenset[str]:
-    """Return the processes that must be ready before a child starts to work."""
-    part = load_feature_processes().get(name)
-    return _DEPENDENCIES[name] if part is None else part.dependencies
+    return (("agent", "web", *FEATURE_PROCESSES), ("overlay",), ("gateway", "dispatcher"), ("ca",), ("raft",))
 
 
 def get_process_package(name: str) -> str:
     """Return the package that has a child's ``__main__.py`` and ``config.py``."""
-    part = load_feature_processes().get(name)
-    return f"swarmbus.{name}" if part is None else part.package
+    return f"swarmbus.features.{name}" if name in FEATURES else f"swarmbus.{name}"
 
 
 def list_processes_for_role(role: Role | None) -> tuple[str, ...]:
@@ -86,4 +66,4 @@ def can_start_process(child: str, *, has_identity: bool, bootstrapping: bool, re
     """
     if not has_identity:
         return bootstrapping and child == "ca"
-    return ready >= get_dependencies(child)
+    return ready >= DEPENDENCIES[child]

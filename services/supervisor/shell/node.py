@@ -55,11 +55,11 @@ from swarmbus.supervisor.core.identity import (
     new_node_error,
 )
 from swarmbus.supervisor.core.plan import (
+    FEATURE_PROCESSES,
     MANAGER_STOP_STAGES,
     list_optional_processes,
     list_processes_for_role,
     list_stop_stages,
-    load_feature_processes,
 )
 from swarmbus.supervisor.core.shutdown_notice import build_shutdown_notice
 from swarmbus.supervisor.core.startup_status import ITS_ADDRESS, describe_startup_wait
@@ -265,8 +265,8 @@ class Node:
         if report.role is not None:
             self._facts.role_report = report
         self._problem = self._problem if report.problem is None else report.problem
-        for name, part in load_feature_processes().items():
-            if (is_needed := part.is_needed(report)) is not None:
+        for name, is_needed in (("runner", report.needs_runner), ("alerts", report.has_alerts)):
+            if is_needed is not None:
                 self._needed_processes[name] = is_needed
         self._facts.changes.notify_all()
 
@@ -375,7 +375,7 @@ class Node:
         self._work.spawn("confirmation", self._certificates.report_installed_certificates())
         self._work.spawn("trust", self._certificates.refresh_roots())
         self._work.spawn("halves", self._watch_role_changes(self._facts.role))
-        for name in load_feature_processes():
+        for name in FEATURE_PROCESSES:
             self._work.spawn(name, self._supervise_feature_process(name))
         self._work.spawn("address", self._watch_address())
         self._work.spawn("directory", self._watch_state_directory())

@@ -22,7 +22,7 @@ from swarmbus.kit.model.objects import ManagerPeer
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.runtime.notifier import ChangeNotifier
 from swarmbus.supervisor.config import NodeSettings
-from swarmbus.supervisor.core.plan import can_start_process, load_feature_processes
+from swarmbus.supervisor.core.plan import FEATURE_PROCESSES, can_start_process
 
 UNLOCK_KEYS_MAX = 2
 
@@ -103,7 +103,7 @@ class NodeFacts:
                 return msgspec.structs.replace(self._facts, founding=self.bootstrap_settings)
             # Withhold the node's key from a feature's process, which uses only local sockets. Setting
             # ``identity_serial`` to 0 also keeps that process from reading the key file.
-            case _ if child in load_feature_processes():
+            case _ if child in FEATURE_PROCESSES:
                 return msgspec.structs.replace(self._facts, node_secret=b"", identity_serial=0)
             case _:
                 return self._facts

@@ -20,6 +20,7 @@ from swarmbus.client.task_exec import Exec
 from swarmbus.features.applications.builders.app_image import PackedApplication, pack_files
 from swarmbus.features.applications.cluster_builds.image_pipe import pipe_image
 from swarmbus.features.applications.cluster_builds.messages import ImageTransfer, StoredImage
+from swarmbus.features.applications.stack_builds import _upload_archive
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.exec import ExecInput, ExecOutput, ExecSource, OpenExec, OutputChunk
 from swarmbus.kit.messages.images import StackStore, StoreTask
@@ -28,7 +29,6 @@ from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.images import push
 from swarmbus.operations.images.push import UploadRejected, iter_compressed_chunks
 from swarmbus.operations.packages.build_cache import get_or_build_directory
-from swarmbus.releases.workflows.planning.build import _upload_archive
 from tests.support.running import run_async
 
 SIZE = 200_000

@@ -25,10 +25,11 @@ from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.client.releases import Releases
-from swarmbus.features.applications import source_builds
+from swarmbus.features.applications import source_builds, stack_builds
 from swarmbus.features.applications.cli import env
 from swarmbus.features.applications.cli.app import domain, promote
 from swarmbus.features.applications.cli.push import Push
+from swarmbus.features.applications.cluster_builds.dockerfile import client as dockerfile_client
 from swarmbus.features.applications.workflows import variable_edits
 from swarmbus.features.applications.workflows.build_inputs import NeedsRebuild
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError, get_hints
@@ -42,7 +43,6 @@ from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.stacks import list_stack_expiries
 from swarmbus.releases.workflows.deploying.deployment import Deployment
-from swarmbus.releases.workflows.planning import build as planning
 from swarmbus.releases.workflows.rollout import rollout
 from tests.shell.applications import test_app_releases as releases
 from tests.shell.releases.test_releases import QUICK, Blog, acting_as, render
@@ -117,7 +117,7 @@ def with_site(run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Test
     async def build_locally(_: object, locally: Any, *__: object) -> Any:
         return await locally()
 
-    monkeypatch.setattr(planning, "_upload_app", upload)
+    monkeypatch.setattr(stack_builds, "_upload_app", upload)
     monkeypatch.setattr(source_builds, "run_where_possible", build_locally)
     monkeypatch.setattr("swarmbus.releases.workflows.stack.options.is_isolated_from_host", lambda: False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
@@ -275,7 +275,7 @@ def test_promotion_compares_addresses_among_arguments_of_dockerfile(
         digest = f"sha256:{hashlib.sha256(request.names[0].encode()).hexdigest()}"
         return tuple(f"127.0.0.1:4250/{image}" for image in request.names), RegistryImage(digest=digest)
 
-    monkeypatch.setattr(planning, "_build_with_docker", build)
+    monkeypatch.setattr(dockerfile_client, "_build_with_docker", build)
 
     async def test(site: Site) -> None:
         for app, value in zip(("blog", "staging"), values, strict=True):

@@ -30,6 +30,7 @@ from swarmbus.features.applications.cluster_builds import session, source_archiv
 from swarmbus.features.applications.cluster_builds.jobs import BUILD
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds, BuildStatus
 from swarmbus.features.applications.cluster_builds.session import NoBuildNode
+from swarmbus.features.applications.stack_builds import package_apps
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.messages.exec import OutputChunk
 from swarmbus.kit.model.releases.build_log import BuildLog
@@ -38,7 +39,6 @@ from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.packages.runtime_request import UnsuitableHost
 from swarmbus.operations.task_calls import OpenCall
-from swarmbus.releases.workflows.planning.build import package_apps
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.local_files import LOCAL_FILES

@@ -12,8 +12,8 @@ import pytest
 
 from swarmbus import deploy_directory
 from swarmbus.cli.swarmctl import main
+from swarmbus.features.applications import stack_builds
 from swarmbus.features.applications.workflows.source import django_settings
-from swarmbus.releases.workflows.planning import build
 from tests.shell.applications.test_app_variables import server, with_client  # noqa: F401
 from tests.support.inputs.source_apps import write_files
 
@@ -72,20 +72,20 @@ def test_dry_run_reports_dockerfile_build(app: Path, capsys: Capture) -> None:
 def test_dry_run_of_unchanged_source_reports_requested_build(
     app: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], is_rebuilt: bool
 ) -> None:
-    monkeypatch.setattr(build, "_hash_inputs", AsyncMock(return_value="same"))
-    monkeypatch.setattr(build, "fetch_input_digests", AsyncMock(return_value={"same"}))
+    monkeypatch.setattr(stack_builds, "hash_inputs", AsyncMock(return_value="same"))
+    monkeypatch.setattr(stack_builds, "fetch_input_digests", AsyncMock(return_value={"same"}))
     assert main(["deploy", "--dry-run", *flags]) == 0
     assert ("would rebuild" in capsys.readouterr().out) is is_rebuilt
 
 
 def test_dry_run_detects_change_of_file_that_only_build_reads(app: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    digests, hash_inputs = [], build._hash_inputs
+    digests, hash_inputs = [], stack_builds.hash_inputs
 
     async def record(*arguments: Any) -> str:
         digests.append(await hash_inputs(*arguments))
         return digests[-1]
 
-    monkeypatch.setattr(build, "_hash_inputs", record)
+    monkeypatch.setattr(stack_builds, "hash_inputs", record)
     for token in "aab":
         write_files(app, {".npmrc": f"//registry.test/:_authToken={token * 20}"})
         assert main(["deploy", "--dry-run"]) == 0

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmbus import Client
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.cluster_builds import source_jobs
-from swarmbus.features.applications.detection.manifests.model import AppManifest
+from swarmbus.features.applications.detection.manifests.model import AppManifest, SecretFormat
 from swarmbus.features.applications.detection.manifests.reader import DATABASES_MAX, read_app_manifest
 from swarmbus.features.applications.detection.needs.example_variables import list_example_variables
 from swarmbus.features.applications.detection.procfile import extract_shell_line, render_stack_file
@@ -23,7 +23,7 @@ from swarmbus.features.applications.workflows.source.declared_commands import ad
 from swarmbus.features.applications.workflows.source.directory_deploy import load_app_directory
 from swarmbus.features.applications.workflows.source.manifest_adoption import MANIFEST_LABEL
 from swarmbus.kit.errors import Conflict, InvalidArgument, PermissionDenied
-from swarmbus.kit.model.security.generated_secrets import SecretFormat, collect_generated_secrets
+from swarmbus.kit.model.security.generated_secrets import collect_generated_secrets
 from swarmbus.kit.model.specs import Annotations, ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.operations.context import Context
 from swarmbus.releases.workflows.planning import planner

@@ -17,6 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.go import prepare_go
+from swarmbus.features.applications.builders.library_paths import add_library_path
 from swarmbus.features.applications.builders.node.distributions import NodeInstallation
 from swarmbus.features.applications.builders.node.installation_sources import convert_range, update_host_node
 from swarmbus.features.applications.builders.packaging import prepare_toolchains
@@ -27,7 +28,6 @@ from swarmbus.features.applications.builders.python.workspace import Workspace
 from swarmbus.features.applications.builders.runtime_libraries import add_runtime_libraries
 from swarmbus.features.applications.builders.toolchain import Toolchain
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
-from swarmbus.kit.runtime.elf_edits import add_library_path
 from swarmbus.operations.packages import build_tools, interpreters, uv
 from swarmbus.operations.packages.conda_archives import unpack_package
 from swarmbus.operations.packages.conda_runtimes import CondaRuntime, CondaSelection

@@ -200,7 +200,7 @@ def test_operator_deployment_is_denied_before_build_when_unshared(
         file = await load_stack(
             create_deployment(blog).context, [(str(tmp_path / "stack.yaml"), text)], DeployOptions(name="blog")
         )
-        monkeypatch.delattr("swarmbus.releases.workflows.deploying.deployment.package_apps")
+        monkeypatch.delattr("swarmbus.features.applications.stack_builds.package_apps")
         with acting_as("ana"), pytest.raises(PermissionDenied, match="swarmctl app share blog"):
             await create_deployment(blog).run(file)
 

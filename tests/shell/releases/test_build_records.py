@@ -15,9 +15,12 @@ import pytest
 from swarmbus.client.connection import ControlConnection
 from swarmbus.client.releases import Releases
 from swarmbus.dispatcher.core.releases import control, stored_builds
+from swarmbus.features.applications import stack_builds
 from swarmbus.features.applications.builders import packaging
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
+from swarmbus.features.applications.cluster_builds.build_requests import SourceBuild
 from swarmbus.features.applications.cluster_builds.source_jobs import select_pins
+from swarmbus.features.applications.source_builds import PackagedApp
 from swarmbus.kit.errors import (
     UNKNOWN_FIELD,
     FailedPrecondition,
@@ -33,7 +36,6 @@ from swarmbus.kit.model.extensions import BUILD_KIND
 from swarmbus.kit.model.releases.build_log import LOG_LENGTH_MAX, BuildLog
 from swarmbus.kit.model.releases.build_records import PACKED_BYTES_MAX, BuildRecord, pack_build
 from swarmbus.operations.context import CallbackReporter, Context
-from swarmbus.releases.workflows.planning import build as planning
 from tests.shell.releases.test_releases import Blog, acting_as, render
 from tests.shell.releases.test_releases import run as run
 from tests.support.inputs.source_apps import write_files
@@ -49,11 +51,11 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     def prepare(request: BuildRequest) -> Toolchain:
         return Toolchain(summary="acme", pins=request.pins or {"Acme#0": f"acme={len(request.command)}"})
 
-    async def upload(_: Context, packed: planning.PackagedApp, name: str) -> tuple[str, RegistryImage]:
+    async def upload(_: Context, packed: PackagedApp, name: str) -> tuple[str, RegistryImage]:
         return f"127.0.0.1:4250/{name}:{packed.tag}", RegistryImage(digest=packed.program.image_id)
 
     monkeypatch.setattr(packaging, "LANGUAGES", (prepare,))
-    monkeypatch.setattr(planning, "_upload_app", upload)
+    monkeypatch.setattr(stack_builds, "_upload_app", upload)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return write_files(tmp_path / "source", {"page.html": ""})
 
@@ -116,7 +118,7 @@ def test_operator_versions_reach_only_confined_builds_and_operators(run: Any) ->
         async def select(*, on_cluster: bool, is_confined: bool, stack: str = "blog") -> str:
             build: Any = SimpleNamespace(owners=[blog.spec("web")], is_confined=is_confined, _pins={})
             build.stack, build.variables = stack, App()
-            build.fetch_pins = partial(planning.SourceBuild.fetch_pins, build)
+            build.fetch_pins = partial(SourceBuild.fetch_pins, build)
             return (await select_pins(Context(blog.client, CallbackReporter(None)), build, on_cluster=on_cluster))[
                 "a#0"
             ]

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
+from swarmbus.features.applications.stack_builds import describe_upload
 from swarmbus.features.applications.workflows.source.app_detection import read_app_definition
 from swarmbus.features.applications.workflows.source.stack_files import default_stack_name
 from swarmbus.features.applications.workflows.source.summary import format_app_summary, unexpanded_port_warnings
@@ -16,7 +17,6 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.specs import Annotations, Replicated, ServiceSpec, TaskSpec
 from swarmbus.releases.workflows.deploying.deploy_output import format_plan_changes
-from swarmbus.releases.workflows.planning.build import describe_upload
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan, ServiceStep, plan_services
 from swarmbus.spec.stack.file import parse_stack_files
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep

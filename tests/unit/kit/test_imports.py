@@ -59,9 +59,8 @@ from swarmbus.dispatcher.shell.controller_part import ControllerPart
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.methods_part import MethodsPart
 from swarmbus.kit.model.objects_part import ObjectsPart
-from swarmbus.supervisor.core.process_part import ProcessPart
 
-for kind in (RulesPart, LoopsPart, HealthPart, ControllerPart, MethodsPart, ObjectsPart, ProcessPart):
+for kind in (RulesPart, LoopsPart, HealthPart, ControllerPart, MethodsPart, ObjectsPart):
     load_parts(kind)
 print(*sorted(set(sys.modules) & {'aiohttp', 'docker', 'requests', 'smtplib', 'swarmbus.cli', 'yaml'}))
 """

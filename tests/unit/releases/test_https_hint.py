@@ -8,7 +8,7 @@ from swarmbus.kit.model.objects import Endpoint, Service
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, PortConfig, ServiceSpec
-from swarmbus.releases.core.rollout.ports import HostRules, PortChecks
+from swarmbus.releases.core.rollout.ports import PortChecks
 
 
 def web_endpoint(*, has_tls: bool) -> Endpoint:
@@ -21,7 +21,9 @@ def web_endpoint(*, has_tls: bool) -> Endpoint:
 def test_redirect_to_https_needs_domain_only_without_tls_port(has_tls: bool) -> None:
     spec = ServiceSpec(annotations=Annotations(name="web"))
     service = Service(id="s", spec=spec, endpoint=web_endpoint(has_tls=has_tls))
-    checks = PortChecks(service, (), ReleasePlan(stack="shop", check_path="/"), {}, hosts=HostRules(), is_new=True)
+    checks = PortChecks(
+        service, (), ReleasePlan(stack="shop", check_path="/"), {}, has_allowed_hosts=lambda _: False, is_new=True
+    )
     for probe in list(checks.plan_probes(0.0, ["t"], None)):
         is_plain = probe.address.scheme == "http"
         checks.record(0.0, probe, HttpResult("/", 301 if is_plain else 200, needs_https=is_plain))

@@ -62,7 +62,7 @@ class Leader:
 
     def run(self, requests_max: int = 100_000) -> ReleaseState:
         machine, event, probes = (
-            ReleaseMachine(self.plan, self.status, self.precedent, verifies=True, hosts=None),
+            ReleaseMachine(self.plan, self.status, self.precedent, verifies=True),
             None,
             [],
         )

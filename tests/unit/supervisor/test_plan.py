@@ -5,8 +5,8 @@ from __future__ import annotations
 from swarmbus.kit.model.states import Role
 from swarmbus.supervisor.core.plan import (
     CHILDREN,
+    DEPENDENCIES,
     can_start_process,
-    get_dependencies,
     list_on_demand_processes,
     list_optional_processes,
     list_processes_for_role,
@@ -55,4 +55,4 @@ def test_children_stop_before_their_dependencies() -> None:
     stage_of = {child: number for number, stage in enumerate(list_stop_stages()) for child in stage}
     assert set(stage_of) == {*CHILDREN, *list_on_demand_processes()}
     for child, stage in stage_of.items():
-        assert all(stage < stage_of[needed] for needed in get_dependencies(child))
+        assert all(stage < stage_of[needed] for needed in DEPENDENCIES[child])

@@ -27,11 +27,11 @@ from swarmbus.features.applications.builders.toolchain import (
 )
 from swarmbus.features.applications.core.build_inputs import FRONT_END_PREFIXES
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
+from swarmbus.features.applications.special_variables import PYTHON_PACKAGE_CHANGES
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.app_directories import PATH_VARIABLES
-from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES
 from swarmbus.kit.runtime.package_prefix import PREFIX_DIRECTORY
 from swarmbus.operations.packages.build_cache import walk_files
 

@@ -15,12 +15,12 @@ from typing import Final
 from swarmbus import VERSION
 from swarmbus.features.applications.builders.python.project_files import find_workspace_root
 from swarmbus.features.applications.builders.toolchain import BuildRequest
+from swarmbus.features.applications.cluster_builds.build_requests import SourceBuild
 from swarmbus.features.applications.cluster_builds.dockerfile.context_files import scan_context
 from swarmbus.features.applications.cluster_builds.source_jobs import open_request, select_variables
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.context import Context
 from swarmbus.operations.packages.build_cache import compute_cache_key, hash_files
-from swarmbus.releases.workflows.planning.build import SourceBuild
 from swarmbus.spec.stack.build import DockerfileOptions
 
 _DEPENDENCY_FILES: Final = re.compile(r"requirements.*\.txt|pyproject\.toml|Pipfile|go\.(mod|work)|package\.json")

@@ -14,7 +14,6 @@ from swarmbus.kit.model.states import Availability, Role
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
-from swarmbus.kit.model.workloads.build_tasks import BUILD_REQUIREMENTS
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
 BUILDER_LABEL: Final = "builder"
@@ -24,6 +23,10 @@ MEMORY_AMPLE: Final = 2 << 30
 """Nodes with this much memory count as equal, so that a stack returns to the node that has its cache."""
 ABANDONED_S: Final = 10.0
 WAITING_PER_USER_MAX: Final = 32
+BUILD_REQUIREMENTS: Final = (
+    "a node can build if it can confine native processes, and has e2fsprogs, loop devices, and the cpu, memory, and "
+    "pids cgroup controllers"
+)
 
 
 class Candidate(NamedTuple):

@@ -15,6 +15,7 @@ from swarmbus.features.applications.builders.build_request import create_build_r
 from swarmbus.features.applications.builders.packaging import mask_variables, select_build_variables
 from swarmbus.features.applications.builders.python.project_files import find_workspace_root
 from swarmbus.features.applications.builders.toolchain import BuildRequest
+from swarmbus.features.applications.cluster_builds.build_requests import SourceBuild
 from swarmbus.features.applications.cluster_builds.jobs import SourceJob
 from swarmbus.features.applications.cluster_builds.messages import BuildNeeds
 from swarmbus.features.applications.cluster_builds.session import ClusterBuild, NoBuildNode, start_job
@@ -23,7 +24,6 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
 from swarmbus.operations.context import Context
-from swarmbus.releases.workflows.planning.build import SourceBuild
 
 
 async def is_open_to_operators(context: Context, source: SourceBuild) -> bool:

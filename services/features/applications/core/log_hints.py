@@ -17,18 +17,13 @@ from swarmbus.features.applications.detection.needs.variable_names import (
     map_database_variables,
 )
 from swarmbus.features.applications.detection.python_packages import find_missing_package
+from swarmbus.features.applications.special_variables import FIXED_PORT, LISTEN_ON_ALL, PYTHON_VERSION, RELEASE_COMMAND
 from swarmbus.kit.model.attachments import Attachment, list_attachments
 from swarmbus.kit.model.releases.records import HintScope
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.text import parse_assignments
-from swarmbus.kit.model.workloads.app_variables import (
-    FIXED_PORT,
-    LISTEN_ON_ALL,
-    PYTHON_VERSION,
-    RELEASE_COMMAND,
-    VARIABLES_LABEL,
-)
+from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.releases.core.database_needs import RECIPE_KINDS, DatabaseKind
 from swarmbus.releases.core.rollout.limits import SEARCHED_LINES

@@ -11,6 +11,16 @@ from typing import Final
 
 from swarmbus.features.applications.core.declared_paths import parse_paths
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE
+from swarmbus.features.applications.special_variables import (
+    DISABLE_FROZEN_LOCKFILE,
+    FIXED_PORT,
+    LISTEN_ON_ALL,
+    NODE_VERSION,
+    PYTHON_PACKAGE_CHANGES,
+    PYTHON_PACKAGES_DATE,
+    PYTHON_VERSION,
+    RELEASE_COMMAND,
+)
 from swarmbus.features.applications.workflows.build_inputs import check_build_inputs
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.apps.app import App, AppChange
@@ -21,19 +31,7 @@ from swarmbus.kit.model.releases.records import ReleaseState, ReleaseStep, find_
 from swarmbus.kit.model.security.app_sharing import names_loopback_server
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.storage.app_directories import PATH_VARIABLES, PERSISTENT_PATHS
-from swarmbus.kit.model.workloads.app_variables import (
-    DISABLE_FROZEN_LOCKFILE,
-    FIXED_PORT,
-    LISTEN_ON_ALL,
-    NODE_VERSION,
-    PYTHON_PACKAGE_CHANGES,
-    PYTHON_PACKAGES_DATE,
-    PYTHON_VERSION,
-    RELEASE_COMMAND,
-    Changes,
-    is_app_process,
-    with_app_variables,
-)
+from swarmbus.kit.model.workloads.app_variables import Changes, is_app_process, with_app_variables
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only

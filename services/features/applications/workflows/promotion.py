@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
 from swarmbus.features.applications.core.promotion import Processes, list_missing_paths, promote_processes, with_build
+from swarmbus.features.applications.special_variables import RELEASE_COMMAND
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
 from swarmbus.features.applications.workflows.build_inputs import check_promoted_inputs
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied
@@ -18,7 +19,7 @@ from swarmbus.kit.model.releases.build_records import BuildRecord, pack_build
 from swarmbus.kit.model.releases.records import ReleasePlan, ReleaseState, find_current_release
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, split_image
-from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND, is_app_process
+from swarmbus.kit.model.workloads.app_variables import RELEASE, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only

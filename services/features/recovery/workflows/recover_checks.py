@@ -18,7 +18,6 @@ from typing import Final
 from swarmbus.features.recovery.core.plan_placement import list_usable_nodes
 from swarmbus.features.recovery.core.progress import Remark, SiteResult, Verification, describe_host_path
 from swarmbus.kit.errors import NotFound, SwarmError
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.networking.ingress import WILDCARD, is_tls
 from swarmbus.kit.model.networking.sites import get_site
@@ -36,7 +35,6 @@ from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations import http_requests
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.releases.core.rollout.limits import get_deadline, list_checked_ports
-from swarmbus.releases.workflows.rollout.checks_part import ReleaseChecksPart
 from swarmbus.releases.workflows.rollout.http_check import check_port_once
 
 CONCURRENT_CHECKS_MAX: Final = 16
@@ -85,7 +83,7 @@ class _ServiceCheck:
                 is_serving = result.is_conclusive and not result.problem
                 self.sites.append(SiteResult(service=service.name, url=url, result=str(result), is_serving=is_serving))
                 if not (is_serving or problem or (result.needs_https and has_tls_port(addresses))):
-                    hint = result.format_host_hint(address, [x.host_setting for x in load_parts(ReleaseChecksPart)])
+                    hint = result.format_host_hint(address)
                     self._report(
                         f"{service.name} at {url}: {result.problem or result}", hint, is_certain=result.is_error
                     )

@@ -5,11 +5,9 @@ Invariant: an admin-only service receives generated secrets only from specs that
 
 from __future__ import annotations
 
-import base64
 import re
 import shlex
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
-from enum import StrEnum
 from typing import Final
 
 from swarmbus.kit.errors import FailedPrecondition
@@ -19,18 +17,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL, without_app_variables
 
-SECRET_BYTES: Final = 32
 _SECRET: Final = re.compile(r"[0-9a-f]{64}|[A-Za-z0-9+/]{43}=")
-
-
-class SecretFormat(StrEnum):
-    """The encoding of a generated secret. The value is the option of ``openssl rand``."""
-
-    HEX = "hex"
-    BASE64 = "base64"
-
-    def format_key(self, key: bytes) -> str:
-        return key.hex() if self is SecretFormat.HEX else base64.b64encode(key).decode()
 
 
 def select_trusted_specs(

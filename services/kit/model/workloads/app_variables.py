@@ -1,4 +1,4 @@
-"""Adds the variables of ``swarmctl env`` to an application's services, and names those with a special meaning.
+"""Adds the variables of ``swarmctl env`` to an application's services.
 
 In a service, the variables follow the stack file's entries, because the last entry with a name takes precedence. A
 label lists their names, so that removing a variable restores the stack file's value.
@@ -18,22 +18,6 @@ VARIABLES_LABEL: Final = "swarmbus.env"
 """The label that lists the names of the variables that a service got from its application, separated by spaces."""
 GENERATED_LABEL: Final = "swarmbus.env.generated"
 """The label that lists the names of a service's generated secrets, separated by spaces."""
-RELEASE_COMMAND: Final = "RELEASE_COMMAND"
-"""The variable that acts as the release line of an application that has neither such a line nor a stack file."""
-PYTHON_VERSION: Final = "PYTHON_VERSION"
-"""The variable that selects the Python version of a build."""
-PYTHON_PACKAGES_DATE: Final = "PYTHON_PACKAGES_DATE"
-"""The variable that makes a build ignore the releases of Python packages after a date."""
-PYTHON_PACKAGE_CHANGES: Final = "PYTHON_PACKAGE_CHANGES"
-"""The variable with the Python packages that a build adds, replaces, or omits, separated by spaces."""
-DISABLE_FROZEN_LOCKFILE: Final = "DISABLE_FROZEN_LOCKFILE"
-"""The variable that lets a build continue if its lock file is outdated."""
-NODE_VERSION: Final = "NODE_VERSION"
-"""The variable that selects the Node.js version of a build."""
-FIXED_PORT: Final = "FIXED_PORT"
-"""The variable with the port in a Node.js or Python server's code, which the build replaces with that of ``PORT``."""
-LISTEN_ON_ALL: Final = "LISTEN_ON_ALL_ADDRESSES"
-"""The variable that makes a Node.js or Python server listen on all addresses, although its code names a loopback address."""
 LISTEN_HOST: Final = "LISTEN_HOST"
 """The variable with the address on which a native process accepts its gateway, and no other host if possible."""
 RELEASE: Final = "release"

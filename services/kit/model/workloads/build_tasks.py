@@ -20,10 +20,6 @@ CACHE_DIR: Final = "/cache"
 SCRATCH_DIR: Final = "/build"
 """The task's working and home directory. Like ``/tmp``, it starts empty, and is on the same disk as the cache."""
 PROCESSES_MAX: Final = 1024
-BUILD_REQUIREMENTS: Final = (
-    "a node can build if it can confine native processes, and has e2fsprogs, loop devices, and the cpu, memory, and "
-    "pids cgroup controllers"
-)
 
 
 def is_build_task(task: TaskSpec) -> bool:

@@ -43,7 +43,7 @@ from swarmbus.releases.core.rollout.events import Action, Event, Note, Observe, 
 from swarmbus.releases.core.rollout.failures import encode_error
 from swarmbus.releases.core.rollout.pacing import Pacing
 from swarmbus.releases.core.rollout.phases import Phase
-from swarmbus.releases.core.rollout.ports import HostRules
+from swarmbus.releases.core.rollout.ports import HasAllowedHosts
 from swarmbus.releases.core.rollout.precedent import Precedent
 from swarmbus.releases.core.rollout.service import ServiceRelease
 from swarmbus.releases.core.rollout.service_states import (
@@ -68,7 +68,7 @@ class ReleaseMachine:
         *,
         verifies: bool,
         has_settings: Callable[[ServiceSpec, ReleasePlan], bool] = lambda *_: False,
-        hosts: HostRules | None,
+        has_allowed_hosts: HasAllowedHosts = lambda _: False,
     ) -> None:
         self._plan = plan
         self._status = self._saved = status
@@ -76,7 +76,7 @@ class ReleaseMachine:
         self._verifies = verifies
         self._has_settings = has_settings
         self._out: list[Action] = []
-        self.stack = StackProgress(plan, precedent, self._out, hosts or HostRules())
+        self.stack = StackProgress(plan, precedent, self._out, has_allowed_hosts)
         first: dict[ReleaseState, Phase] = {
             ReleaseState.AWAITING_PROMOTION: phases.AwaitingPromotion(),
             ReleaseState.DEPLOYING: (

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -40,12 +40,8 @@ _HOST_NAME: Final = re.compile(r"[^:]*[a-z][^:]*")
 _HTTPS_HINT: Final = "run `swarmctl app domain add HOST`, or publish port 443 with `x-ingress: {host: NAME, tls: auto}`"
 
 
-class HostRules(NamedTuple):
-    """How applications restrict the host names that they serve."""
-
-    settings: tuple[str, ...] = ()
-    """The names of the usual settings, for a hint."""
-    has_allowed_hosts: Callable[[ServiceSpec], bool] = lambda _: False
+HasAllowedHosts = Callable[[ServiceSpec], bool]
+"""Returns whether a service's variables list the host names that it serves."""
 
 
 class _Port:
@@ -76,13 +72,13 @@ class PortChecks:
         plan: ReleasePlan,
         before: Mapping[int, Reach],
         *,
-        hosts: HostRules,
+        has_allowed_hosts: HasAllowedHosts,
         is_new: bool,
         had_rejected_host: bool = False,
     ) -> None:
         self._service = service
         self._plan = plan
-        self._hosts = hosts
+        self._has_allowed_hosts = has_allowed_hosts
         self._is_new = is_new
         self._had_rejected_host = had_rejected_host
         self._addresses = list(list_published_addresses(service, nodes, plan.public_hosts))
@@ -185,7 +181,7 @@ class PortChecks:
             is_worse = had_domain or all(x.result and x.result.rejected_host for x in self._ports)
             return self._is_new and is_worse and not self._had_rejected_host
         if port.result.rejected_host:
-            return self._is_new and _must_allow_host(port.address, self._service, self._plan, self._hosts)
+            return self._is_new and _must_allow_host(port.address, self._service, self._plan, self._has_allowed_hosts)
         return port.result.is_error and port.result.reach in self._list_fatal(port)
 
     def _list_fatal(self, port: _Port) -> set[Reach]:
@@ -225,7 +221,7 @@ class PortChecks:
             if result.needs_https and not has_tls_port(self._addresses):
                 yield f"warning: {name} requires HTTPS, so browsers can't open it on this port"
                 yield f"  hint: {_HTTPS_HINT}"
-            yield from _list_hints(port.address, result, self._hosts, is_old=is_old)
+            yield from _list_hints(port.address, result, is_old=is_old)
 
     def list_addresses(self) -> Iterator[PublishedAddress]:
         """Yield the service's addresses, with the results of their checks."""
@@ -248,8 +244,8 @@ class PortChecks:
         )
 
 
-def _list_hints(address: PublishedAddress, result: HttpResult, hosts: HostRules, *, is_old: bool) -> Iterator[str]:
-    if hint := result.format_host_hint(address, hosts.settings):
+def _list_hints(address: PublishedAddress, result: HttpResult, *, is_old: bool) -> Iterator[str]:
+    if hint := result.format_host_hint(address):
         yield f"  hint: {hint}"
     if result.is_error and not is_old:
         if result.reach is Reach.REFUSED:
@@ -257,7 +253,9 @@ def _list_hints(address: PublishedAddress, result: HttpResult, hosts: HostRules,
         yield "  hint: if this result is expected, set `x-verify: PATH` or `x-verify: none` for the service"
 
 
-def _must_allow_host(address: PublishedAddress, service: Service, plan: ReleasePlan, hosts: HostRules) -> bool:
+def _must_allow_host(
+    address: PublishedAddress, service: Service, plan: ReleasePlan, has_allowed_hosts: HasAllowedHosts
+) -> bool:
     """Return whether an application must allow the host of an address.
 
     It may reject a node's address if a port's options or a variable name the hosts that its visitors use. It may also
@@ -267,4 +265,4 @@ def _must_allow_host(address: PublishedAddress, service: Service, plan: ReleaseP
         return False
     has_name = any(_HOST_NAME.fullmatch(each.host) for each in list_published_addresses(service, ()))
     is_own_name = bool(_HOST_NAME.fullmatch(address.host)) and not address.node_address
-    return is_own_name or not (has_name or hosts.has_allowed_hosts(service.spec))
+    return is_own_name or not (has_name or has_allowed_hosts(service.spec))

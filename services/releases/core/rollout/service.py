@@ -35,7 +35,7 @@ from swarmbus.releases.core.rollout import limits
 from swarmbus.releases.core.rollout.crashes import CrashCount
 from swarmbus.releases.core.rollout.events import Action, Note, Probe, ReportHeldTask, Resume, Snapshot
 from swarmbus.releases.core.rollout.failures import Failure, PortFailure, TaskFailure
-from swarmbus.releases.core.rollout.ports import HostRules, PortChecks
+from swarmbus.releases.core.rollout.ports import HasAllowedHosts, PortChecks
 from swarmbus.releases.core.rollout.rollback import keeps_deployment
 from swarmbus.releases.core.rollout.service_states import (
     Baseline,
@@ -89,7 +89,9 @@ class OtherServices(Struct, frozen=True, kw_only=True):
 class ServiceRelease:
     """One service, from its step to its verdict. ``observe`` appends the resulting actions to ``out``."""
 
-    def __init__(self, step: ReleaseStep, plan: ReleasePlan, out: list[Action], hosts: HostRules) -> None:
+    def __init__(
+        self, step: ReleaseStep, plan: ReleasePlan, out: list[Action], has_allowed_hosts: HasAllowedHosts
+    ) -> None:
         self.step = step
         self.name = step.name
         self.state: ServiceState = Pending()
@@ -100,7 +102,7 @@ class ServiceRelease:
         self._has_passed = False
         self._errors = ServerErrors()
         self._plan = plan
-        self._hosts = hosts
+        self._has_allowed_hosts = has_allowed_hosts
         self._out = out
 
     @property
@@ -331,7 +333,7 @@ class ServiceRelease:
             list((snapshot.nodes or {}).values()),
             self._plan,
             version.baseline.ports,
-            hosts=self._hosts,
+            has_allowed_hosts=self._has_allowed_hosts,
             is_new=version.baseline.is_new,
             had_rejected_host=version.baseline.had_rejected_host,
         )
@@ -627,7 +629,7 @@ class ServiceRelease:
                 list(snapshot.nodes.values()),
                 self._plan,
                 state.version.baseline.ports,
-                hosts=self._hosts,
+                has_allowed_hosts=self._has_allowed_hosts,
                 is_new=False,
             )
         targets = _list_targets(snapshot, tasks)

@@ -44,7 +44,7 @@ from swarmbus.releases.core.rollout.events import (
 from swarmbus.releases.core.rollout.failures import Failure, PortFailure, StartupFailed, is_broken
 from swarmbus.releases.core.rollout.holds import checks_new_tasks
 from swarmbus.releases.core.rollout.ownership import find_foreign_change
-from swarmbus.releases.core.rollout.ports import HostRules
+from swarmbus.releases.core.rollout.ports import HasAllowedHosts
 from swarmbus.releases.core.rollout.precedent import Precedent
 from swarmbus.releases.core.rollout.service import OtherServices, ServiceRelease, is_reachable
 from swarmbus.releases.core.rollout.service_states import (
@@ -66,9 +66,11 @@ from swarmbus.releases.core.rollout.traffic import TrafficSwitches
 class StackProgress:
     """The state of each service of a release. The resulting actions are appended to ``out``."""
 
-    def __init__(self, plan: ReleasePlan, precedent: Precedent, out: list[Action], hosts: HostRules) -> None:
+    def __init__(
+        self, plan: ReleasePlan, precedent: Precedent, out: list[Action], has_allowed_hosts: HasAllowedHosts
+    ) -> None:
         self._plan = plan
-        self._hosts = hosts
+        self._has_allowed_hosts = has_allowed_hosts
         self._precedent = precedent
         self._out = out
         self._changed = plan.changed
@@ -77,7 +79,7 @@ class StackProgress:
         self._waived: set[str] = set()
         """The backing services that a release job no longer waits for."""
         self._announced: set[str] = set()
-        self.services = {step.name: ServiceRelease(step, plan, out, hosts) for step in plan.all_steps}
+        self.services = {step.name: ServiceRelease(step, plan, out, has_allowed_hosts) for step in plan.all_steps}
         self.switches = TrafficSwitches()
         self.superseded = frozenset[str]()
         self.errors: dict[str, SwarmError] = {}
@@ -415,7 +417,8 @@ class StackProgress:
         """Follow only the services that are returning to their previous version."""
         steps = {name: each.step for name, each in self.services.items()}
         self.services = {
-            each.name: ServiceRelease(steps[each.name], self._plan, self._out, self._hosts) for each in restored
+            each.name: ServiceRelease(steps[each.name], self._plan, self._out, self._has_allowed_hosts)
+            for each in restored
         }
         self.errors, self._display = {}, ProgressQueue(self._out)
         for service in restored:

@@ -12,13 +12,11 @@ from typing import Concatenate, NamedTuple
 import msgspec
 from msgspec.structs import asdict, replace
 
-from swarmbus.client.images import with_image
 from swarmbus.kit.errors import Code, Conflict, NotFound, ResourceExhausted, SwarmError, Unimplemented
 from swarmbus.kit.messages.releases import (
     ROTATIONS_FIELD,
     ReleaseEvent,
 )
-from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.previous_release.unknown_fields import ignore_unknown_field
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.releases.build_records import BuildRecord
@@ -38,10 +36,9 @@ from swarmbus.kit.model.workloads.scaling_text import describe_promotion
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.apps import fetch_app, get_pending_changes, store_app_change
 from swarmbus.operations.context import Context
-from swarmbus.operations.notices_part import print_deployment_notices
 from swarmbus.operations.reachability import Reachability, find_public_hosts
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.operations.stored.kinds import Journal
+from swarmbus.operations.stored.kinds import Journal, print_deployment_notices
 from swarmbus.operations.stored.submission import follow_operation, retry_while_following, submit_operation
 from swarmbus.releases.core.rollout.failures import decode_error
 from swarmbus.releases.workflows.deploying.app_files import check_app_files, check_directories_stay
@@ -69,29 +66,22 @@ from swarmbus.releases.workflows.deploying.turns import (
 )
 from swarmbus.releases.workflows.planning import apply
 from swarmbus.releases.workflows.planning.access import hash_inputs
-from swarmbus.releases.workflows.planning.build import (
-    Programs,
-    build_and_push,
-    check_may_upload,
-    pack_builds,
-    package_apps,
-    specs_for_plan,
-    warn_about_files,
-)
+from swarmbus.releases.workflows.planning.build import BuiltImages, Programs
 from swarmbus.releases.workflows.planning.plan import (
     DeploymentPlan,
     ServiceStep,
     format_access,
 )
-from swarmbus.releases.workflows.planning.planner import DeploymentPlanner, create_planner, resolve_stack
+from swarmbus.releases.workflows.planning.planner import Builder, DeploymentPlanner, create_planner, resolve_stack
 from swarmbus.releases.workflows.rollout.backup_steps import encode_backups
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.releases.workflows.rollout.rollout import Rollout
 from swarmbus.releases.workflows.rollout.rotations import apply_rotations
-from swarmbus.releases.workflows.stack.build_history import collect_build_logs, save_builds
+from swarmbus.releases.workflows.stack.build_history import save_builds
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.releases.workflows.stack.versions import parse_tag_version
 from swarmbus.spec.stack.file import StackFile
+from swarmbus.spec.stack.local_files import load_builder
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
 _TIMESTAMP = re.compile(r"\d{8}-\d{6}$")
@@ -126,29 +116,6 @@ class SourceDeploySettings(NamedTuple):
         if len(versions) != 1 or _TIMESTAMP.sub("", min(versions)) != _TIMESTAMP.sub("", own):
             return self.source
         return f"{file} at {min(versions)}"
-
-
-class _Built(NamedTuple):
-    """The images of a deployment, which it keeps if it must plan again."""
-
-    file: StackFile
-    variables: App
-    programs: Programs
-    records: Sequence[BuildRecord]
-
-    def is_current(self, file: StackFile, variables: App) -> bool:
-        return file.builds == self.file.builds and variables.environment == self.variables.environment
-
-    def add_images(self, file: StackFile) -> StackFile:
-        tasks = {
-            spec.annotations.name: spec.task for spec in self.file.services if spec.annotations.name in file.builds
-        }
-
-        def add_image(spec: ServiceSpec) -> ServiceSpec:
-            task = tasks.get(spec.annotations.name)
-            return spec if task is None else with_image(spec, task.container.image, task.placement.platforms)
-
-        return replace(file, services=tuple(map(add_image, file.services)))
 
 
 class _EventReplay:
@@ -232,7 +199,7 @@ class Deployment:
         """Deploy a stack, and return the plan that was applied."""
         self.stack = file.name
         self.context.output.on_interrupt = NOT_CHANGED
-        built: _Built | None = None
+        built: BuiltImages | None = None
 
         async def deploy() -> DeploymentPlan:
             nonlocal built
@@ -247,7 +214,7 @@ class Deployment:
             if built is None or not built.is_current(prepared, planner.snapshot.variables):
                 plan, built = await self._build(prepared, planner, app)
             else:
-                plan = await self._plan(built.add_images(prepared), planner, app, built.programs)
+                plan = await self._plan(planner, app, built.add_images(prepared), built.programs)
             request = DeploymentRequest(
                 file=UploadedStack.from_file(built.add_images(resolved)),
                 release=await self._describe_release(prepared, plan, app, built.programs),
@@ -265,7 +232,7 @@ class Deployment:
         return await self.take_turn(file.name, deploy, is_deployment=True)
 
     async def _plan(
-        self, file: StackFile, planner: DeploymentPlanner, app: SourceDeploySettings | None, programs: Programs
+        self, planner: DeploymentPlanner, app: SourceDeploySettings | None, file: StackFile, programs: Programs
     ) -> DeploymentPlan:
         """Return the plan, and show its changes."""
         plan = await planner.build_plan(file)
@@ -279,24 +246,15 @@ class Deployment:
 
     async def _build(
         self, file: StackFile, planner: DeploymentPlanner, app: SourceDeploySettings | None
-    ) -> tuple[DeploymentPlan, _Built]:
-        """Build and upload the images. The plan precedes the upload, so that a rejected deployment uploads nothing."""
-        context = self.context
-        await check_may_upload(context, file)
-        await warn_about_files(context, file.builds)
-        existing, scope = planner.snapshot.service_specs, app.hint_scope if app else None
-        variables = planner.snapshot.variables
-        async with (
-            collect_build_logs(context, file.name) as logs,
-            package_apps(context, file, existing.values(), variables, self.options, scope, logs=logs) as programs,
-        ):
-            planned = replace(file, services=specs_for_plan(file.builds, file.services, existing, programs))
-            plan = await self._plan(planned, planner, app, programs)
-            services = await build_and_push(
-                context, file.builds, file.services, programs, self.observer.build_log, options=self.options, logs=logs
-            )
-        file = replace(file, services=services)
-        return plan, _Built(file, variables, programs, pack_builds(file, programs, logs))
+    ) -> tuple[DeploymentPlan, BuiltImages]:
+        if not file.builds:
+            return await self._plan(planner, app, file, {}), BuiltImages(file, planner.snapshot.variables)
+        builder: Builder = load_builder()
+        scope = app.hint_scope if app else None
+        plan = partial(self._plan, planner, app)
+        return await builder.build_images(
+            self.context, file, planner.snapshot, self.options, scope, self.observer.build_log, plan
+        )
 
     async def _describe_release(
         self, file: StackFile, plan: DeploymentPlan, app: SourceDeploySettings | None, programs: Programs

@@ -7,8 +7,8 @@ planning time, so ``apply.apply_stack_resources`` inserts them later.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Awaitable, Callable, Mapping
+from typing import NamedTuple, Protocol, TextIO
 
 from msgspec.structs import replace
 
@@ -22,7 +22,7 @@ from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.apps.rendering import render_routes, render_variables
 from swarmbus.kit.model.networking import port_policies
 from swarmbus.kit.model.objects import Config, Network, Node, Secret, Service
-from swarmbus.kit.model.releases.records import PlanAction, concurrent_change_error
+from swarmbus.kit.model.releases.records import HintScope, PlanAction, concurrent_change_error
 from swarmbus.kit.model.releases.verify_settings import find_unverifiable_paths
 from swarmbus.kit.model.retained_objects import describe_retained_objects
 from swarmbus.kit.model.security.admin_only import AdminOnly
@@ -47,7 +47,7 @@ from swarmbus.operations.stacks import list_secrets_and_configs, list_stack_serv
 from swarmbus.releases.core.unresolvable_names import find_unresolvable_names
 from swarmbus.releases.workflows.planning.admission import admit_plan
 from swarmbus.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
-from swarmbus.releases.workflows.planning.build import predict_builds
+from swarmbus.releases.workflows.planning.build import BuiltImages, Programs
 from swarmbus.releases.workflows.planning.drift import find_manual_changes
 from swarmbus.releases.workflows.planning.dropped_settings import check_dropped_settings
 from swarmbus.releases.workflows.planning.handovers import check_unlisted_writers, fetch_volume_notices
@@ -77,6 +77,7 @@ from swarmbus.spec.differences import find_differences, find_file_differences
 from swarmbus.spec.registry import add_registry_auth
 from swarmbus.spec.stack.build import identify_builds
 from swarmbus.spec.stack.file import StackFile, with_used_variables
+from swarmbus.spec.stack.local_files import load_builder
 from swarmbus.spec.stack.network_changes import plan_network_changes
 from swarmbus.spec.stack.network_drivers import describe_driver_choices, select_network_drivers
 from swarmbus.spec.stack.secret_changes import plan_secret_or_config_changes
@@ -103,6 +104,27 @@ async def read_snapshot(context: Context, file: StackFile) -> ClusterSnapshot:
     payloads, networks = await list_secrets_and_configs(context.client, compared), await fetch_networks_by_name(context)
     variables = await fetch_app(context.client, file.name)
     return ClusterSnapshot(services, payloads, networks, variables, await fetch_admin_only(context, file.services))
+
+
+class Builder(Protocol):
+    """The module that ``StackPart.builder`` names."""
+
+    async def build_images(
+        self,
+        context: Context,
+        file: StackFile,
+        snapshot: ClusterSnapshot,
+        options: DeployOptions,
+        scope: HintScope | None,
+        output: TextIO | None,
+        plan: Callable[[StackFile, Programs], Awaitable[DeploymentPlan]],
+    ) -> tuple[DeploymentPlan, BuiltImages]:
+        """Build and upload the images. ``plan`` precedes the upload, so that a rejected deployment uploads nothing."""
+
+    async def predict_builds(
+        self, context: Context, file: StackFile, snapshot: ClusterSnapshot, options: DeployOptions
+    ) -> tuple[tuple[ServiceSpec, ...], list[str]]:
+        """Return the specs for a dry run, and the names of the services that would be rebuilt. Builds nothing."""
 
 
 class DeploymentPlanner:
@@ -327,9 +349,11 @@ async def plan_stack(context: Context, file: StackFile, options: DeployOptions) 
     """Return the file with the images that it would run, and the plan. Changes nothing, and builds nothing."""
     file, end = await resolve_stack(context, file, options)
     file, planner = await create_planner(context, file, options, end)
-    existing, variables = planner.snapshot.service_specs, planner.snapshot.variables
-    specs, rebuilt = await predict_builds(context, file, existing, variables, options)
-    file = replace(file, services=specs)
+    rebuilt: list[str] = []
+    if file.builds:
+        builder: Builder = load_builder()
+        specs, rebuilt = await builder.predict_builds(context, file, planner.snapshot, options)
+        file = replace(file, services=specs)
     plan = await planner.build_plan(file)
     plan = replace(plan, by_hand=await find_manual_changes(context, plan))
     if rebuilt:

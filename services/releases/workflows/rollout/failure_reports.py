@@ -9,7 +9,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import NotFound, SwarmError
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
@@ -33,7 +32,7 @@ from swarmbus.releases.core.rollout.events import SettingsTarget
 from swarmbus.releases.core.rollout.failures import PortFailure, StartupFailed, TaskFailure
 from swarmbus.releases.core.rollout.limits import SEARCHED_LINES, get_deadline
 from swarmbus.releases.core.rollout.rollback import may_roll_back
-from swarmbus.releases.workflows.rollout.checks_part import ReleaseChecksPart
+from swarmbus.releases.workflows.rollout.server_checks import load_server_checks
 from swarmbus.releases.workflows.stack.versions import format_short_image
 
 LINES: Final = 12
@@ -145,8 +144,7 @@ def _list_task_hints(service: Service, task: Task | None) -> Iterator[str]:
     code, check = get_status_reason(task.status).code, service.spec.task.container.health_check
     if code is ReasonCode.NEVER_HEALTHY and check is not None and check.test[:1] == ("TCP",):
         yield f"{PORT_HINT}; if it needs longer to start, raise the health check's start_period"
-        for part in load_parts(ReleaseChecksPart):
-            yield from part.list_port_hints(service.spec, f"{task.status.message} {task.status.error}")
+        yield from load_server_checks().list_port_hints(service.spec, f"{task.status.message} {task.status.error}")
     if task.status.state is TaskState.COMPLETE:
         if is_server(service.spec):
             yield "a server must stay in the foreground"
@@ -183,9 +181,8 @@ async def _describe_port_failure(
             f"{service.name}: failed: {result}, because the application doesn't allow the host {host}"
         )
         target = SettingsTarget(service, failure.task_id, failure.addresses)
-        for part in load_parts(ReleaseChecksPart):
-            for hint in await part.list_host_hints(context, target, host, plan):
-                error.add_note(f"  hint: {hint}")
+        for hint in await load_server_checks().list_host_hints(context, target, host, plan):
+            error.add_note(f"  hint: {hint}")
         return error
     error = StartupFailed(
         f"{service.name}: failed: {result}" + (f", for {failure.waited_s:.0f} s" if failure.waited_s >= 1 else "")
@@ -216,20 +213,18 @@ async def _describe_port_failure(
 async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
     """Return a task's last lines, without the parts of stack traces that would displace the error message."""
     lines = await context.client.last_log_lines(task_id, SEARCHED_LINES)
-    return [line for line in lines if not any(part.is_log_noise(line) for part in load_parts(ReleaseChecksPart))]
+    return [line for line in lines if not load_server_checks().is_log_noise(line)]
 
 
 def _add_log_lines(
     error: StartupFailed, spec: ServiceSpec, lines: Sequence[str], scope: HintScope, count: int = LINES
 ) -> None:
     """Add the last ``count`` lines, and the hints for all of them."""
-    shown, parts = lines[-count:], load_parts(ReleaseChecksPart)
-    for part in parts:
-        shown = [part.shorten_log_line(line) for line in shown]
-    for line in shown:
-        error.add_note(f"    {line}")
+    checks = load_server_checks()
+    for line in lines[-count:]:
+        error.add_note(f"    {checks.shorten_log_line(line)}")
     if is_app_process(spec):
-        for hint in (*part.list_log_hints(spec, lines, scope) for part in parts):
+        for hint in checks.list_log_hints(spec, lines, scope):
             error.add_note(f"  hint: {hint}")
 
 

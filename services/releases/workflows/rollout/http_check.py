@@ -18,14 +18,13 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import PermissionDenied, ResourceExhausted, SwarmError, Unavailable, Unimplemented
-from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.exec import ForwardPort
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.operations import http_requests
 from swarmbus.releases.core.rollout.events import Probe
-from swarmbus.releases.workflows.rollout.checks_part import ReleaseChecksPart
+from swarmbus.releases.workflows.rollout.server_checks import load_server_checks
 
 _HOST_STATUSES: Final = frozenset({HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.MISDIRECTED_REQUEST})
 _HOST_CHECK_TIMEOUT_S: Final = 5.0
@@ -120,12 +119,11 @@ async def _has_host_error_page(
 ) -> bool | None:
     try:
         async with asyncio.timeout(timeout_s):
-            found = [await part.has_host_error_page(client, task_id, address) for part in load_parts(ReleaseChecksPart)]
+            return bool(await load_server_checks().has_host_error_page(client, task_id, address))
     except (Unavailable, ResourceExhausted) as error:
         raise Unavailable(error.message) from None
     except TimeoutError, SwarmError:
         return None
-    return any(found)
 
 
 async def _follow_redirects(

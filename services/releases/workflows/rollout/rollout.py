@@ -22,11 +22,11 @@ from swarmbus.releases.core.rollout import events
 from swarmbus.releases.core.rollout.machine import ReleaseMachine
 from swarmbus.releases.core.rollout.precedent import Precedent
 from swarmbus.releases.workflows.rollout.backup_steps import apply_backup_jobs
-from swarmbus.releases.workflows.rollout.checks_part import check_settings, has_settings, load_host_rules
 from swarmbus.releases.workflows.rollout.cleanup import prune_objects
 from swarmbus.releases.workflows.rollout.failure_reports import describe_failure, describe_held_task
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.releases.workflows.rollout.rotations import apply_rotations
+from swarmbus.releases.workflows.rollout.server_checks import load_server_checks
 from swarmbus.releases.workflows.rollout.snapshots import SnapshotReader
 from swarmbus.releases.workflows.rollout.steps import apply_service_step, skip_canary
 from swarmbus.releases.workflows.rollout.undo import undo_steps
@@ -69,8 +69,8 @@ class Rollout:
             self._status,
             self._others.precedent,
             verifies=verifies,
-            has_settings=has_settings,
-            hosts=load_host_rules(),
+            has_settings=load_server_checks().has_settings,
+            has_allowed_hosts=load_server_checks().has_allowed_hosts,
         )
         names, event = [step.name for step in self._plan.all_steps], None
         async with TaskOwner("probes") as owner:
@@ -144,7 +144,9 @@ class Rollout:
             case events.Explain():
                 return events.Explained(await describe_failure(context, request.service, request.failure, plan))
             case events.CheckSettings():
-                return events.Checked(await check_settings(context, request.targets, plan))
+                return events.Checked(
+                    await load_server_checks().check_settings(context, request.targets, plan.hint_scope)
+                )
             case events.Inspect():
                 data = {each.name: await fetch_current_data(context, each, spec) for each, spec in request.restored}
                 find_verified = self._others.find_verified

@@ -19,12 +19,12 @@ from urllib.request import urlopen
 import msgspec
 
 from swarmbus.features.applications.builders.binaries import find_system_requirements
+from swarmbus.features.applications.builders.library_paths import add_library_path
 from swarmbus.features.applications.builders.node.version_ranges import Version, format_version, parse_version
 from swarmbus.features.applications.builders.runtime_libraries import SUPPLIED_LIBRARIES
 from swarmbus.features.applications.builders.toolchain import BuildRequest
 from swarmbus.kit.errors import Unavailable
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
-from swarmbus.kit.runtime.elf_edits import add_library_path
 from swarmbus.kit.runtime.files import READ_BYTES
 from swarmbus.kit.runtime.host.executable_headers import read_binary_platform
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory

@@ -12,7 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.toolchain import BuildCommand, BuildRequest, Toolchain
-from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL
+from swarmbus.features.applications.special_variables import FIXED_PORT, LISTEN_ON_ALL
 
 _MODULE: Final = "swarmbus-fixed-port"
 _OPTION: Final = f"--require={_MODULE}"

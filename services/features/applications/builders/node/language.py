@@ -73,9 +73,9 @@ from swarmbus.features.applications.detection.node_workspaces import read_worksp
 from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
 from swarmbus.features.applications.detection.source_tree import read_optional_text
 from swarmbus.features.applications.detection.static_site import SERVE, is_static_site
+from swarmbus.features.applications.special_variables import DISABLE_FROZEN_LOCKFILE, NODE_VERSION
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
-from swarmbus.kit.model.workloads.app_variables import DISABLE_FROZEN_LOCKFILE, NODE_VERSION
 from swarmbus.operations.cancelable_process import run_cancelable
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.packages.runtime_request import UnsuitableHost

@@ -7,7 +7,7 @@ from typing import Final
 
 from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.core.log_errors import UNKNOWN_CAUSE
-from swarmbus.kit.model.workloads.app_variables import NODE_VERSION
+from swarmbus.features.applications.special_variables import NODE_VERSION
 
 _PACKAGE: Final = re.compile(r"gyp ERR! cwd \S*node_modules/((?:@[\w.-]+/)?[\w.-]+)")
 _MODERN_GYP_MAJOR: Final = 16

@@ -17,8 +17,8 @@ from swarmbus.features.applications.detection.node import (
     NodePackage,
 )
 from swarmbus.features.applications.detection.node_workspaces import PNPM_WORKSPACE
+from swarmbus.features.applications.special_variables import DISABLE_FROZEN_LOCKFILE
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.workloads.app_variables import DISABLE_FROZEN_LOCKFILE
 
 _UNFROZEN: Final = {
     "npm": ("npm ci", "npm install"),

@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from swarmbus.features.applications.builders.toolchain import BuildRequest
-from swarmbus.kit.model.workloads.app_variables import FIXED_PORT, LISTEN_ON_ALL
+from swarmbus.features.applications.special_variables import FIXED_PORT, LISTEN_ON_ALL
 
 _SOURCE: Final = """
 def redirect_port(fixed, hosts):

@@ -16,8 +16,8 @@ from swarmbus.features.applications.builders.python.requirements_file import par
 from swarmbus.features.applications.builders.python.unusable_packages import UnusablePackage
 from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.python_packages import KNOWN_PACKAGES
+from swarmbus.features.applications.special_variables import PYTHON_PACKAGE_CHANGES
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGE_CHANGES
 
 _ENTRY: Final = re.compile(r"-[A-Za-z0-9][\w.-]*|[A-Za-z0-9][\w.-]*(?:\[[\w,.-]+\])?(?P<version>[<>=!~][\w<>=!~.,*]+)?")
 _ARCHIVE: Final = re.compile(r"(?i)\.(?:whl|zip|tar|t?[gxl]z|t?bz2?|lzma|zst)\b")

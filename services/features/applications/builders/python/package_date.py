@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from datetime import date
 from typing import Final
 
+from swarmbus.features.applications.special_variables import PYTHON_PACKAGES_DATE
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.workloads.app_variables import PYTHON_PACKAGES_DATE
 
 _BUILD_TOOLS: Final = ("setuptools", "wheel")
 """These have no date limit, because their old releases can't build a source package for uv."""

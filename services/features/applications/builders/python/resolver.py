@@ -47,8 +47,8 @@ from swarmbus.features.applications.builders.python.unusable_packages import (
     summarize_output,
 )
 from swarmbus.features.applications.builders.python.workspace import METADATA_FILES, Workspace, hash_path
+from swarmbus.features.applications.special_variables import DISABLE_FROZEN_LOCKFILE
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.workloads.app_variables import DISABLE_FROZEN_LOCKFILE
 from swarmbus.operations.packages.build_cache import compute_cache_key, get_or_build_directory
 from swarmbus.operations.packages.python_target import GLIBC_BASELINE, Target
 from swarmbus.operations.packages.uv import UvFailed

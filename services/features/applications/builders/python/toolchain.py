@@ -45,13 +45,13 @@ from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.procfile import choose_concurrency
 from swarmbus.features.applications.detection.static_site import detect_mkdocs_site
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
-from swarmbus.kit.model.text import format_count, format_names
-from swarmbus.kit.model.workloads.app_variables import (
+from swarmbus.features.applications.special_variables import (
     DISABLE_FROZEN_LOCKFILE,
     PYTHON_PACKAGE_CHANGES,
     PYTHON_PACKAGES_DATE,
 )
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.text import format_count, format_names
 from swarmbus.operations.packages.build_tools import ensure_uv
 from swarmbus.operations.packages.python_target import Target
 

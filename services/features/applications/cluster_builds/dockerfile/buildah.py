@@ -17,11 +17,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from swarmbus.features.applications.builders.library_paths import replace_library_path
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult, DockerfileJob
 from swarmbus.kit.errors import FailedPrecondition, SwarmError, Unavailable
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.workloads.build_tasks import SCRATCH_DIR
-from swarmbus.kit.runtime.elf_edits import replace_library_path
 from swarmbus.operations.packages.build_tools import download_tool
 from swarmbus.operations.packages.conda_archives import SHARED_LIBRARY, remove_unused_libraries
 from swarmbus.operations.packages.conda_runtimes import CondaRecipe

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final
+from typing import Final, TextIO
 
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.build_step import select_credentials
+from swarmbus.features.applications.cluster_builds.build_requests import DockerfileBuild
 from swarmbus.features.applications.cluster_builds.dockerfile.context_files import (
     ContextFiles,
     copy_context,
@@ -28,9 +29,9 @@ from swarmbus.kit.messages.images import RegistryImage
 from swarmbus.kit.model.objects import get_spec_stack
 from swarmbus.kit.model.text import format_names
 from swarmbus.operations.context import Context
-from swarmbus.operations.images.platforms import list_eligible_nodes
-from swarmbus.operations.images.push import PushedImage, build_cluster_image_reference
-from swarmbus.releases.workflows.planning.build import DockerfileBuild
+from swarmbus.operations.images.docker_command import build_image
+from swarmbus.operations.images.platforms import choose_image_platform, list_eligible_nodes
+from swarmbus.operations.images.push import PushedImage, build_cluster_image_reference, push_image
 from swarmbus.spec.stack.build import DockerfileOptions
 from swarmbus.spec.text_files import read_user_file
 
@@ -39,9 +40,9 @@ _UNSUPPORTED_FLAG: Final = re.compile(r"--(?:network=(?:host|none)|security=inse
 """Matches flags that would fail obscurely or have no effect. The task's confinement doesn't depend on this check."""
 
 
-async def build_dockerfile(
-    context: Context, build: DockerfileBuild, locally: Callable[[DockerfileBuild], Awaitable[PushedImage]]
-) -> PushedImage:
+async def build_dockerfile(context: Context, build: DockerfileBuild, output: TextIO | None) -> PushedImage:
+    """Build on a node, or with the local Docker, which writes to ``output``."""
+
     def report(text: str) -> None:
         build.log.add(text)
         context.output.print_to_stderr(text)
@@ -56,16 +57,25 @@ async def build_dockerfile(
 
     async def build_locally() -> PushedImage:
         if not found.secret and ignore_file == source.context / ".dockerignore":
-            return await locally(build)
+            return await _build_with_docker(context, output, build)
         # Docker has no flag that excludes a file, and only BuildKit reads a Dockerfile's own ignore file.
         with TemporaryDirectory(prefix="swarmbus-context-") as parent:
             copy = Path(parent, "context")
             await asyncio.to_thread(copy_context, source.context, found.require_readable(), copy)
             options = replace(source, context=copy, dockerfile=str(source.path.absolute()))
-            return await locally(build._replace(source=options))
+            return await _build_with_docker(context, output, build._replace(source=options))
 
     on_cluster = partial(_build_on_cluster, context, build, found, report)
     return await run_where_possible(build.options, build_locally, on_cluster, report)
+
+
+async def _build_with_docker(context: Context, output: TextIO | None, build: DockerfileBuild) -> PushedImage:
+    platform = choose_image_platform(await context.client.nodes.list(stale=True), build.owners)
+    flags = [arg for name in build.names for arg in ("--tag", name)] + (["--platform", platform] if platform else [])
+    flags += ["--no-cache"] * build.options.no_cache
+    await build_image(build.names[0], *flags, *build.source.list_docker_args(), output=output)
+    build.log.add("built with the local Docker, whose output is not stored")
+    return await push_image(context, *build.names, stack=build.image_stack)
 
 
 def create_job(options: DockerfileOptions, *, no_cache: bool) -> DockerfileJob:

@@ -23,9 +23,9 @@ from swarmbus.features.applications.detection.manifests.model import AppManifest
 from swarmbus.features.applications.detection.needs.model import AppNeeds, Migration, VariableNeed, VariableRole
 from swarmbus.features.applications.detection.needs.variable_names import is_printable_name
 from swarmbus.features.applications.detection.python import OVERRIDE_VARIABLE, WHITENOISE_VARIABLE
+from swarmbus.features.applications.special_variables import RELEASE_COMMAND
 from swarmbus.kit.model.apps.derivations import HOSTS_WITH_PORT, Derivation
 from swarmbus.kit.model.text import format_names
-from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT
 
 FERNET: Final = "fernet"

@@ -21,10 +21,14 @@ from swarmbus.features.applications.detection.manifests.fields import (
     get_text,
     list_tables,
 )
-from swarmbus.features.applications.detection.manifests.model import APP_NAME, AppManifest, DeclaredVariable
+from swarmbus.features.applications.detection.manifests.model import (
+    APP_NAME,
+    AppManifest,
+    DeclaredVariable,
+    SecretFormat,
+)
 from swarmbus.features.applications.detection.source_tree import read_json_object
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.security.generated_secrets import SecretFormat
 from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed
 
 APP_JSON: Final = "app.json"

@@ -8,9 +8,9 @@ from collections.abc import Container, Mapping
 from typing import Any, Final
 
 from swarmbus.features.applications.detection.manifests.model import APP_NAME
+from swarmbus.features.applications.special_variables import RELEASE_COMMAND
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.problems import format_variable_name
-from swarmbus.kit.model.workloads.app_variables import RELEASE_COMMAND
 
 FILE_BYTES_MAX: Final = 256 << 10
 ENTRIES_MAX: Final = 500

@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Mapping
+from enum import StrEnum
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.detection.needs.model import VariableNeed
-from swarmbus.kit.model.security.generated_secrets import SecretFormat
 from swarmbus.releases.core.database_needs import DatabaseNeed
 
 APP_NAME: Final = "<application>"
 """Stands for the application's name in a warning, because the readers don't know it."""
+
+SECRET_BYTES: Final = 32
+
+
+class SecretFormat(StrEnum):
+    """The encoding of a generated secret. The value is the option of ``openssl rand``."""
+
+    HEX = "hex"
+    BASE64 = "base64"
+
+    def format_key(self, key: bytes) -> str:
+        return key.hex() if self is SecretFormat.HEX else base64.b64encode(key).decode()
 
 
 class DeclaredVariable(NamedTuple):

@@ -35,7 +35,12 @@ from swarmbus.features.applications.detection.manifests.fields import (
     get_text,
     list_tables,
 )
-from swarmbus.features.applications.detection.manifests.model import AppManifest, DeclaredProcess, DeclaredVariable
+from swarmbus.features.applications.detection.manifests.model import (
+    AppManifest,
+    DeclaredProcess,
+    DeclaredVariable,
+    SecretFormat,
+)
 from swarmbus.features.applications.detection.manifests.render_variables import (
     ADDRESS_VARIABLES,
     RENDER_YAML,
@@ -50,7 +55,6 @@ from swarmbus.features.applications.detection.python import DEPENDENCY_FILES
 from swarmbus.features.applications.detection.source_tree import find_source_files, read_optional_text
 from swarmbus.features.applications.detection.static_site import format_serve_command
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.security.generated_secrets import SecretFormat
 from swarmbus.kit.model.syntax.cron import parse_cron
 from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed
 from swarmbus.spec.text_files import read_user_file

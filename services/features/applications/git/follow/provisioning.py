@@ -22,6 +22,7 @@ from swarmbus.dispatcher.core.control.services import create_service, update_ser
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
+from swarmbus.features.applications.cluster_builds.node_choice import BUILD_REQUIREMENTS
 from swarmbus.features.applications.core.sharing import select_database_objects
 from swarmbus.features.applications.git.follow.records import Follow, list_app_services
 from swarmbus.features.applications.objects import FOLLOWER_CREDENTIAL, FOLLOWER_LABEL
@@ -41,7 +42,7 @@ from swarmbus.kit.model.states import Availability, FailureAction, NodeState, Ro
 from swarmbus.kit.model.typed_data.node_reports import CAPABILITIES
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.app_domains import HTTPS_PORT
-from swarmbus.kit.model.workloads.build_tasks import BUILD_REQUIREMENTS, PROXY_OPTION
+from swarmbus.kit.model.workloads.build_tasks import PROXY_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.runtime.ids import IdSource
 from swarmbus.kit.state.state import StoreState

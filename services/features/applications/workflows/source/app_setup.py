@@ -23,6 +23,7 @@ from swarmbus.features.applications.core.fixable import Fixable
 from swarmbus.features.applications.core.setup.model import AppState, DeployCommands, SetupItem, SetupPlan
 from swarmbus.features.applications.core.setup.planner import FERNET, limit_to_offered, list_offered, plan_setup
 from swarmbus.features.applications.core.setup.text import format_items, format_reminder
+from swarmbus.features.applications.detection.manifests.model import SECRET_BYTES
 from swarmbus.features.applications.detection.needs.detection import detect_needs
 from swarmbus.features.applications.detection.needs.example_variables import read_example_settings
 from swarmbus.features.applications.detection.needs.model import AppNeeds
@@ -48,7 +49,6 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.model.apps.app import App, AppChange, AppEntry, AttachmentRequest, Trust, Variable
 from swarmbus.kit.model.apps.rendering import render_variables
-from swarmbus.kit.model.security.generated_secrets import SECRET_BYTES
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.stacks import matches_any_stack

@@ -14,6 +14,7 @@ from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
 from swarmbus.features.applications.detection.manifests.unsupported import warn_about_unsupported_manifests
 from swarmbus.features.applications.detection.procfile import PROCFILE, find_packages_process, render_stack_file
+from swarmbus.features.applications.special_variables import PYTHON_PACKAGE_CHANGES, RELEASE_COMMAND
 from swarmbus.features.applications.workflows.source.app_detection import (
     AppDefinition,
     detect_app_definition,
@@ -40,13 +41,7 @@ from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
 from swarmbus.kit.model.spec_edits import replace_ports
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
-from swarmbus.kit.model.workloads.app_variables import (
-    PROGRAM,
-    PYTHON_PACKAGE_CHANGES,
-    RELEASE,
-    RELEASE_COMMAND,
-    is_app_process,
-)
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, RELEASE, is_app_process
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.apps import fetch_app

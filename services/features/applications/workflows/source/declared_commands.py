@@ -15,10 +15,11 @@ from swarmbus.features.applications.detection.needs.data_risks import has_remote
 from swarmbus.features.applications.detection.needs.detection import detect_needs
 from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
 from swarmbus.features.applications.detection.procfile import BUILD, PROCFILE, DeclaredCommands, read_build_command
+from swarmbus.features.applications.special_variables import RELEASE_COMMAND
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
 from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.security.control_chars import replace_control_chars
-from swarmbus.kit.model.workloads.app_variables import RELEASE, RELEASE_COMMAND
+from swarmbus.kit.model.workloads.app_variables import RELEASE
 from swarmbus.releases.core.database_needs import DatabaseKind
 
 

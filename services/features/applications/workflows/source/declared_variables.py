@@ -17,14 +17,9 @@ from secrets import token_bytes
 from msgspec.structs import replace
 
 from swarmbus.features.applications.detection.manifests.app_json import APP_JSON
-from swarmbus.features.applications.detection.manifests.model import AppManifest
+from swarmbus.features.applications.detection.manifests.model import SECRET_BYTES, AppManifest
 from swarmbus.kit.model.attachments import without_attachments
-from swarmbus.kit.model.security.generated_secrets import (
-    SECRET_BYTES,
-    collect_variables,
-    find_generated_secret,
-    with_values,
-)
+from swarmbus.kit.model.security.generated_secrets import collect_variables, find_generated_secret, with_values
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import (
     escape_template,

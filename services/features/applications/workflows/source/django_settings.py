@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from swarmbus.features.applications.builders.python.django import find_manage_script
 from swarmbus.features.applications.builders.python.settings_probe import Probe, open_settings_probe
 from swarmbus.features.applications.builders.toolchain import BuildRequest
+from swarmbus.features.applications.cluster_builds.build_requests import SourceBuild
 from swarmbus.features.applications.cluster_builds.jobs import ProbeOutput
 from swarmbus.features.applications.cluster_builds.location import run_where_possible
 from swarmbus.features.applications.cluster_builds.source_jobs import open_request, select_variables, start_source_job
@@ -31,7 +32,6 @@ from swarmbus.kit.model.workloads.chosen_port import find_site
 from swarmbus.operations.confinement import confine_native_processes
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.releases.workflows.planning.build import SourceBuild
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import StackFile
 
