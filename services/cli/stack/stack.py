@@ -47,6 +47,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, find_local_volume_mounts, get_volume_key
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack, expiry_record_name
+from swarmbus.kit.model.workloads.system_tasks import is_supporting_service
 from swarmbus.kit.state.transaction_checks import current_and_rollback_specs
 from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.operations.context import fetch_cluster_time
@@ -87,6 +88,7 @@ class StackSummary(Value, frozen=True, kw_only=True):
 
     name: str
     services: tuple[str, ...]
+    """Without archivers and backup jobs."""
     ends: str = ""
     """The time at which the stack expires, or empty if it is permanent."""
 
@@ -520,7 +522,9 @@ async def _list_stacks(context: Context, flags: argparse.Namespace) -> None:
     by_stack: dict[str, list[str]] = {}
     for service in await context.client.services.list(Filters(labels={STACK_LABEL: ""})):
         labels = service.spec.annotations.labels
-        by_stack.setdefault(labels[STACK_LABEL], []).append(service.name)
+        names = by_stack.setdefault(labels[STACK_LABEL], [])
+        if not is_supporting_service(service.spec):
+            names.append(service.name)
         if not expires_with_stack(labels, labels[STACK_LABEL]) and not outlives_stack(service.spec.annotations):
             # The stack was redeployed as permanent by a tool that doesn't support expiry.
             ends.pop(labels[STACK_LABEL], None)

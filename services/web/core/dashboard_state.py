@@ -31,7 +31,7 @@ from swarmbus.kit.model.text import truncate
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, has_exited_as_planned
-from swarmbus.kit.model.workloads.system_tasks import is_system_service
+from swarmbus.kit.model.workloads.system_tasks import is_supporting_service
 from swarmbus.spec.json import Json
 from swarmbus.web.core import jobs, scaling_view, storage_view
 from swarmbus.web.core.activity_feed import summarize_reason
@@ -224,7 +224,7 @@ def _service_to_json(
         "id": service.id,
         "name": spec.annotations.name,
         "stack": get_spec_stack(spec),
-        "system": is_system_service(spec),
+        "system": is_supporting_service(spec),
         "standing": health,
         "why": format_status_message(why),
         "mode": get_service_mode_name(spec),

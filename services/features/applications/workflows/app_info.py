@@ -12,7 +12,7 @@ from swarmbus.features.applications.workflows.source.app_source import format_or
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_effective_ports
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
 from swarmbus.kit.model.releases.commits import find_code_release
 from swarmbus.kit.model.releases.records import Release
@@ -27,6 +27,7 @@ from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.model.workloads.scaling import is_asleep
+from swarmbus.kit.model.workloads.system_tasks import is_supporting_service
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_visible_volumes
@@ -95,6 +96,13 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
     operators = await _fetch_operator_stacks(context)
     follows = (await call_method(client, LIST_FOLLOWS, ListFollowsRequest())).follows
     volumes, names = await list_visible_volumes(client), {each.id: each.name for each in nodes}
+    failing_ids = {issue.object_id for issue in issues if issue.severity == BAD and issue.kind == "service"}
+    candidates = await client.services.list() if failing_ids else ()
+    failing_stacks = {
+        get_stack_name(service)
+        for service in candidates
+        if service.id in failing_ids and not is_supporting_service(service.spec)
+    }
     found = []
     for app, own in apps.items():
         history = await client.releases.list(app)
@@ -102,12 +110,11 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
         routes = [x.ingress.http for each in own for x in get_effective_ports(each.spec) if x.ingress.http is not None]
         processes = tuple(_summarize_process(app, each, statuses.get(each.id)) for each in own)
         maintenance = any(each.maintenance for each in routes)
-        is_failing = any(x.severity == BAD and x.stack == app and x.kind == "service" for x in issues)
         reasons = (f"{x.name} {why}" for x in own if (why := admin_only.describe(x.spec, is_current=True)))
         allowed = (name for name, stacks in (operators or {}).items() if not stacks or matches_any_stack(app, stacks))
         info = AppInfo(
             name=app,
-            status=summarize_status(processes, newest, is_in_maintenance=maintenance, is_failing=is_failing),
+            status=summarize_status(processes, newest, is_in_maintenance=maintenance, is_failing=app in failing_stacks),
             url=_choose_url(app, (*list_published_addresses(each, nodes, hosts) for each in own)),
             release=newest,
             commit=code.commit if code else "",

@@ -19,7 +19,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.ids import SecretId
 from swarmbus.kit.model.objects import LocalVolume
-from swarmbus.kit.model.objects_part import ObjectsPart, has_temporary_label
+from swarmbus.kit.model.objects_part import ObjectsPart, get_data_store_name, has_temporary_label
 from swarmbus.kit.model.previous_release.undeclared_tasks import recognize_command
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec, get_argv
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, find_local_volume_mounts, get_volume_key
@@ -90,6 +90,11 @@ def redeclare_system_task(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
 def is_system_service(spec: ServiceSpec) -> bool:
     """Return whether to list a service as internal. This includes the copy of a user's service in a restore test."""
     return classify_system_task(spec) is not None or has_temporary_label(spec.annotations.labels)
+
+
+def is_supporting_service(spec: ServiceSpec) -> bool:
+    """Return whether a status doesn't count a service as one of its stack's, as with a backup job or an archiver."""
+    return is_system_service(spec) or get_data_store_name(spec.annotations) not in {"", spec.annotations.name}
 
 
 def is_temporary_service(spec: ServiceSpec) -> bool:
