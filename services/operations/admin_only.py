@@ -15,7 +15,7 @@ from swarmbus.kit.model.security.claims import Claims
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.storage.local_volumes import list_volume_sources
 from swarmbus.operations.context import Context
 
@@ -84,7 +84,7 @@ def estimate_exposed_volumes(spec: ServiceSpec, old: ServiceSpec | None) -> Iter
 async def describe_operator_access(context: Context, stack: str) -> str:
     """Return the reason that an object of a stack isn't trusted, or an empty string if the stack has no operator."""
     for user in await context.client.users.list():
-        if user.role is UserRole.OPERATOR and (not user.stacks or matches_any_stack(stack, user.stacks)):
+        if user.role is UserRole.OPERATOR and may_access_stack(stack, user.stacks):
             return f"operator {user.name} could have changed it"
     return ""
 

@@ -58,11 +58,12 @@ async def store_app_change(client: Client, name: str, change: AppChange, revisio
         raise build_outdated_manager_error(name) from None
 
 
-async def update_app(client: Client, name: str, build_change: Callable[[App], AppChange]) -> None:
-    """Store a change that depends on the record. ``build_change`` is called again after a conflict."""
+async def update_app(client: Client, name: str, build_change: Callable[[App], AppChange]) -> App:
+    """Store a change that depends on the record, and return the result. ``build_change`` is called again after a conflict."""
     for _ in range(WRITE_ATTEMPTS_MAX):
         old = (await fetch_apps(client, name)).get(name, App())
         change = build_change(old)
         with suppress(Conflict):
-            return await store_app_change(client, name, change, old.revision)
+            await store_app_change(client, name, change, old.revision)
+            return old.apply(change)
     raise Conflict(f"the variables of {name} were modified concurrently: try again")

@@ -23,7 +23,6 @@ from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Availability, IssuanceState, Role
 from swarmbus.kit.state.transaction import Op, build_update_op, create
 from swarmbus.kit.state.view import StoreView
-from swarmbus.migrations.steps import STEPS
 
 
 class SignedNodeCertificate(Struct, frozen=True, kw_only=True):
@@ -73,6 +72,8 @@ def plan_cluster_bootstrap(
         digest=digest,
         join_tokens=join_tokens,
     )
+    from swarmbus.migrations.steps import STEPS  # noqa: PLC0415 - only a new cluster needs the steps
+
     cluster = Cluster(
         id=cluster_id, spec=bootstrap.spec, root_ca=root_ca, unlock_key=bootstrap.unlock_key, migrated=len(STEPS)
     )

@@ -61,7 +61,6 @@ from swarmbus.operations.stacks import (
 from swarmbus.releases.workflows.deploying.retained_variables import (
     finish_removal,
     prepare_removal,
-    remove_app,
 )
 from swarmbus.releases.workflows.deploying.turns import cancel_preparations
 from swarmbus.releases.workflows.planning.apply import fetch_networks_by_name, filter_keys_by_stack
@@ -424,14 +423,14 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
     others += [(NETWORK, name) for name in networks_of_stack(await fetch_networks_by_name(context), STACK_LABEL, stack)]
     others = [each for each in others if end is None or each != ("config", expiry_record_name(stack))]
     retained = [each for each in await list_retained_objects(context, stack) if end is None or outlives_stack(each[1])]
-    has_record = bool((await fetch_app(context.client, stack)).entries)
-    if not (services or others or retained or has_release or has_record or was_pending) and end is None:
+    stored = await fetch_app(context.client, stack)
+    if not (services or others or retained or has_release or stored.entries or was_pending) and end is None:
         raise NotFound(f"there is no stack {stack!r}")
-    if has_record and end is None:  # If the record can't change, fail before anything is removed.
+    if stored.entries and end is None:  # If the record can't change, fail before anything is removed.
         await store_app_change(context.client, stack, AppChange())
     has_retained = any(noun == "service" for noun, _ in retained)
     keeps_variables = (end is None or has_retained) and await prepare_removal(
-        context, stack, services, has_retained=has_retained
+        context, stack, stored, services, has_retained=has_retained
     )
     outcome, deadline = await _remove_services(context, services), context.clock.monotonic() + RELEASE_END_S
     while has_release and not outcome:  # A release or its rollback can create services until it finishes.
@@ -452,10 +451,8 @@ async def _remove_stack(context: Context, stack: str) -> CommandExitCode:
         await record_expiry(context, stack, replace(end, at=min(end.at, await fetch_cluster_time(context))))
     else:
         await _report_remaining_volumes(context, services, keepers)
-    if keeps_variables and not outcome:
-        await finish_removal(context, stack, services, has_retained=has_retained)
-    elif end is None and not outcome:  # The leader removes a preview's variables after its data.
-        await remove_app(context, stack)
+    if not outcome and (keeps_variables or end is None):  # The leader removes a preview's variables after its data.
+        await finish_removal(context, stack, services, has_retained=has_retained, may_have_data=keeps_variables)
     if retained:
         context.output.print_to_stderr(describe_retained_objects(stack, retained))
     return outcome or others_outcome

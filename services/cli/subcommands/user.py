@@ -26,7 +26,7 @@ from swarmbus.kit.errors import InvalidArgument, SwarmError
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.security.app_sharing import format_share_command, list_unshared_apps
 from swarmbus.kit.model.security.users import LAST_USED_INTERVAL_S, User, UserRole
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.syntax.time_format import format_age, format_timestamp
 from swarmbus.operations.context import fetch_cluster_time
 
@@ -94,7 +94,7 @@ async def _warn_about_unshared_apps(context: Context, name: str, role: UserRole,
         return
     with suppress(SwarmError):  # The user is stored, so the command has succeeded.
         for app in list_unshared_apps(await context.client.services.list()):
-            if not stacks or matches_any_stack(app, stacks):
+            if may_access_stack(app, stacks):
                 context.output.print_to_stderr(
                     f"warning: only admins can change application {app}; to let {name} deploy it, run "
                     f"{format_share_command(app)}"

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.model.syntax.wildcards import matches_wildcards
 
 STACK_LABEL: Final = "com.docker.stack.namespace"
@@ -34,6 +35,16 @@ def is_stack_pattern(text: str) -> bool:
 
 def matches_any_stack(stack: str, patterns: Iterable[str]) -> bool:
     return bool(stack) and any(matches_wildcards(pattern, stack) for pattern in patterns)
+
+
+def may_access_stack(stack: str, permitted: Sequence[str]) -> bool:
+    """Return whether a user's limit to certain stacks includes a stack. A user without a limit has no patterns."""
+    return not permitted or matches_any_stack(stack, permitted)
+
+
+def check_stack_access(stack: str, permitted: Sequence[str]) -> None:
+    if not may_access_stack(stack, permitted):
+        raise PermissionDenied(f"you have access only to {', '.join(permitted)}, not to stack {stack}")
 
 
 def get_allowed_stack_patterns(labels: Mapping[str, str]) -> tuple[str, ...]:

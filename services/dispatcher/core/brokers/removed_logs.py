@@ -15,7 +15,7 @@ from swarmbus.kit.messages.log_cursor import LogCursor
 from swarmbus.kit.messages.logs import LogLine, LogRequest, LogSelector, PublishLogs, RemovedLogSearch, SubscribeLogs
 from swarmbus.kit.model.ids import NodeId, ServiceId, SubscriptionId, TaskId
 from swarmbus.kit.model.objects import get_stack_name
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.state.view import StoreView
 
 SEARCH_SUFFIX = "-removed"
@@ -69,8 +69,7 @@ class RemovedTaskSearch:
         self._hidden_services = frozenset(
             service.id
             for service in (view.services.values() if selector.stacks or can_read else ())
-            if (selector.stacks and not matches_any_stack(get_stack_name(service), selector.stacks))
-            or (can_read and not can_read(service.id))
+            if not may_access_stack(get_stack_name(service), selector.stacks) or (can_read and not can_read(service.id))
         )
         """While a service exists, its current stack determines who can read its logs, including the retained ones."""
 

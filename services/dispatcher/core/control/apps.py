@@ -15,7 +15,7 @@ from swarmbus.kit.model.apps.validation import check_count, check_entries
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Config, Object, Resource, get_stack_name
 from swarmbus.kit.model.security.users import User
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.syntax.image_names import is_stack_name
 from swarmbus.kit.model.validation.validate import CONFIG_BYTES_MAX
 from swarmbus.kit.state.state import StoreState
@@ -39,7 +39,7 @@ def list_apps(state: StoreState, name: str, user: User | None) -> AppList:
         records = filter(get_app_name, state.resources.values())
         apps = {get_app_name(record): replace(decode_app(record), variables=()) for record in records}
     stacks = () if user is None else user.stacks
-    return AppList(apps={name: app for name, app in apps.items() if not stacks or matches_any_stack(name, stacks)})
+    return AppList(apps={name: app for name, app in apps.items() if may_access_stack(name, stacks)})
 
 
 def update_app(state: StoreState, request: UpdateAppRequest, operator: User | None, fresh_id: str) -> RequestResult:

@@ -21,7 +21,7 @@ from swarmbus.kit.model.objects import Extension, Resource, get_stack_name
 from swarmbus.kit.model.security.stack_ownership import StackObjects, StackOwnership
 from swarmbus.kit.model.security.users import User, UserRole, decode_user, user_resource_name
 from swarmbus.kit.model.specs import Annotations
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import check_stack_access, matches_any_stack
 from swarmbus.kit.model.stored_operations import (
     REPORT_INTERVAL_S,
     OperationRecord,
@@ -136,8 +136,8 @@ def _admit_scope(state: StoreState, scope: OperationScope, user: User | None) ->
         raise errors.InvalidArgument.at("arguments", "must have a positive timeout")
     services = {name: state.find_service_by_name(name) for name in scope.subjects}
     if user is not None and user.role is not UserRole.ADMIN:
-        if scope.is_deployment and user.stacks and not matches_any_stack(scope.stack, user.stacks):
-            raise errors.PermissionDenied(f"you have access only to {', '.join(user.stacks)}, not to {scope.stack}")
+        if scope.is_deployment:
+            check_stack_access(scope.stack, user.stacks)
         protection = Protection(state)
         ownership = StackOwnership(user, StackObjects(services=tuple(state.services.values())))
         for name, service in services.items():

@@ -69,7 +69,7 @@ from swarmbus.kit.model.security.stored_logins import is_login_secret_name
 from swarmbus.kit.model.security.system_secrets import find_label_purpose
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkSpec, Replicated, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.stacks import STACK_LABEL, check_stack_access, matches_any_stack
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
     build_local_volume_id,
@@ -244,8 +244,7 @@ class PermissionCheck:
         if self._user is None:
             return
         _check_can_write(self._user)
-        if (stacks := self._user.stacks) and not matches_any_stack(app, stacks):
-            raise PermissionDenied(f"you have access only to {', '.join(stacks)}, not to stack {app}")
+        check_stack_access(app, self._user.stacks)
         for service in self._protection.services:
             if get_stack_name(service) == app and is_app_process(service.spec):
                 reason = f"service {service.name} {self._protection.get_reason('service', service.name)}"

@@ -24,7 +24,7 @@ from swarmbus.kit.model.objects import Service, get_spec_stack, get_stack_name
 from swarmbus.kit.model.security.registry_addresses import is_local_host, split_registry
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import matches_any_stack, may_access_stack
 from swarmbus.kit.model.syntax.image_names import (
     CLUSTER_IMAGES_PORT,
     STACK_IMAGES_PORT,
@@ -81,7 +81,7 @@ def check_stack_upload(user: User, stack: str) -> None:
     """Reject access to a stack's part of the store, unless the stack is one of the user's."""
     if not is_stack_name(stack):
         raise InvalidArgument.at("stack", "is not a valid stack name", stack[:80])
-    if user.stacks and not matches_any_stack(stack, user.stacks):
+    if not may_access_stack(stack, user.stacks):
         raise PermissionDenied(f"{user.name} has access only to the images of {', '.join(user.stacks)}")
 
 

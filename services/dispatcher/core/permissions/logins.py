@@ -26,7 +26,7 @@ from swarmbus.kit.model.security.stack_ownership import format_stacks
 from swarmbus.kit.model.security.stored_logins import get_image_registry, get_secret_auth, parse_registry
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack, may_access_stack
 from swarmbus.kit.state.state import StoreState
 
 OPERATOR_LOGINS_MAX = 100
@@ -73,7 +73,7 @@ def find_lookup_login(state: StoreState, user: User, image: str) -> str:
     own = [
         each.spec
         for each in state.services.values()
-        if get_login(each.spec) and (not user.stacks or matches_any_stack(get_stack_name(each), user.stacks))
+        if get_login(each.spec) and may_access_stack(get_stack_name(each), user.stacks)
     ]
     if (login := find_repository_login(image, own)) or not (host := get_login_host(image)):
         return login
@@ -85,7 +85,7 @@ def find_lookup_login(state: StoreState, user: User, image: str) -> str:
 
 def list_lookup_logins(state: StoreState, user: User | None, image: str, stack: str, given: str) -> tuple[str, ...]:
     """Return the logins for an image lookup, in the order in which they are tried. ``user`` is None for an admin."""
-    if user is not None and user.stacks and not matches_any_stack(stack, user.stacks):
+    if user is not None and not may_access_stack(stack, user.stacks):
         stack = ""
     own = given or ("" if user is None else find_lookup_login(state, user, image))
     return tuple(filter(None, (own, *map(get_secret_auth, find_image_logins(state, image, stack)))))
@@ -98,7 +98,7 @@ def check_login_change(state: StoreState, user: User | None, server: str, stack:
     registry = parse_registry(server)
     if user.role is not UserRole.OPERATOR or not stack:
         raise PermissionDenied("only admins can change the cluster's registry logins: use --stack, or ask an admin")
-    if user.stacks and not matches_any_stack(stack, user.stacks):
+    if not may_access_stack(stack, user.stacks):
         raise InvalidArgument.at("stack", f"is not in {format_stacks(user)}", stack)
     if user.stacks and any(find_foreign_images(user, (f"{registry}/image",), state.services.values())):
         raise InvalidArgument.at("registry", "has a port that is reserved for the image stores or tasks", registry)

@@ -26,7 +26,7 @@ from swarmbus.kit.model.security.host_volumes import list_host_volumes
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
 from swarmbus.kit.model.security.users import UserRole, decode_user
 from swarmbus.kit.model.specs import Mount, PortConfig, ServiceSpec
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import matches_any_stack, may_access_stack
 from swarmbus.kit.model.states import MountType, Protocol, TaskState
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
@@ -225,7 +225,7 @@ def list_operator_scopes(view: StoreView) -> list[tuple[str, ...]]:
 
 def select_covering_scopes(scopes: Iterable[tuple[str, ...]], service: Service) -> list[tuple[str, ...]]:
     """Return the scopes that include a service. An empty scope includes every service."""
-    return [stacks for stacks in scopes if not stacks or matches_any_stack(get_stack_name(service), stacks)]
+    return [stacks for stacks in scopes if may_access_stack(get_stack_name(service), stacks)]
 
 
 def describe_protected_service(name: str) -> str:

@@ -23,10 +23,10 @@ from swarmbus.dispatcher.core.permissions.dropped_grants import list_unused_gran
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.dispatcher.core.releases import rollback_targets
 from swarmbus.dispatcher.core.releases.plan_validation import (
-    check_stack_access,
     list_used_configs,
     select_retained_configs,
     validate_plan,
+    validate_stack,
     without_known_logins,
 )
 from swarmbus.dispatcher.core.releases.sharing import finish_sharing, with_shared_origin
@@ -271,7 +271,7 @@ def record_rejection(
 ) -> RequestResult:
     """Return the write that notes a user's rejected deployment in a stack's newest release. Raises NotFound."""
     stack, name = request.stack, "" if user is None else user.name
-    check_stack_access(stack, None if user is None or user.role is UserRole.ADMIN else user)
+    validate_stack(stack, None if user is None or user.role is UserRole.ADMIN else user)
     record = find_record(state, stack, _get_next_number(list_records(state, stack)) - 1)
     resource, release = state.resources[record.release.id], record.release
     times, count = dict(release.rejections), release.rejection_counts.get(name, 0)

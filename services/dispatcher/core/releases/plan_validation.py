@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.release_status import TEXT_LENGTH_MAX
 from swarmbus.dispatcher.core.control.services import compute_service_status
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, reject
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, reject
 from swarmbus.kit.messages.releases import PLAN_BYTES_MAX
 from swarmbus.kit.model.ids import ConfigId
 from swarmbus.kit.model.networking.ingress import LABELS
@@ -21,7 +21,7 @@ from swarmbus.kit.model.releases.records import PARTIAL_RELEASES_MAX, PlanAction
 from swarmbus.kit.model.security.registry_logins import get_login, is_same_registry, without_login
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.stacks import STACK_LABEL, check_stack_access
 from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.validation.list_limits import (
     COMBINATIONS_MAX,
@@ -43,16 +43,16 @@ BACKUPS_BYTES_MAX: Final = 256 << 10
 _PATH_LENGTH_MAX: Final = 8000
 
 
-def check_stack_access(stack: str, operator: User | None) -> None:
+def validate_stack(stack: str, operator: User | None) -> None:
     if not stack or len(stack) > TEXT_LENGTH_MAX or not stack.isprintable():
         raise InvalidArgument.at("plan.stack", "is not a valid stack name")
-    if operator is not None and operator.stacks and not matches_any_stack(stack, operator.stacks):
-        raise PermissionDenied(f"you have access only to {', '.join(operator.stacks)}, not to stack {stack}")
+    if operator is not None:
+        check_stack_access(stack, operator.stacks)
 
 
 def validate_plan(state: StoreState, plan: ReleasePlan, operator: User | None) -> None:
     """Raise an error if a plan exceeds a limit. Each check is cheap if the earlier ones have passed."""
-    check_stack_access(plan.stack, operator)
+    validate_stack(plan.stack, operator)
     if len(plan.all_steps) > min(STEPS_MAX, len({step.name for step in plan.all_steps})):
         raise InvalidArgument.at("plan.steps", f"must have one step for each of at most {STEPS_MAX} services")
     if not all(0 <= each < inf for each in (plan.timeout_s or 0, plan.idle_s, plan.watch_s or 0)):

@@ -39,7 +39,7 @@ from swarmbus.kit.model.security.registry_logins import get_login, without_login
 from swarmbus.kit.model.security.users import User, UserRole, decode_user
 from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ContainerSpec, ServiceSpec, TaskSpec
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL
 from swarmbus.kit.model.workloads.app_domains import without_domains
@@ -184,7 +184,7 @@ def _with_configs_of(state: StoreState, spec: ServiceSpec, earlier: ServiceSpec 
 def find_possible_author(state: StoreState, stack: str) -> User | None:
     """Return the most limited operator who can change a stack, because a service doesn't record who wrote its spec."""
     operators = (x for x in map(decode_user, state.resources.values()) if x and x.role is UserRole.OPERATOR)
-    covering = (each for each in operators if not each.stacks or matches_any_stack(stack, each.stacks))
+    covering = (each for each in operators if may_access_stack(stack, each.stacks))
     return min(covering, key=lambda each: (not each.stacks, len(each.stacks), each.name), default=None)
 
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.releases.control import REMOVED_MAX, list_records
-from swarmbus.dispatcher.core.releases.plan_validation import check_stack_access
+from swarmbus.dispatcher.core.releases.plan_validation import validate_stack
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.releases import SaveBuildRequest
@@ -50,7 +50,7 @@ def save_build(state: StoreState, request: SaveBuildRequest, user: User | None) 
     """Return the writes that store a record. An image keeps its first log, because later builds come from a cache."""
     stack, record = request.stack, request.record
     operator = None if user is None or user.role is UserRole.ADMIN else user
-    check_stack_access(stack, operator)
+    validate_stack(stack, operator)
     variables = msgspec.msgpack.encode(record.variables)
     parts = (record.packed_log, record.packed_pins, record.digest, record.input_digest, variables)
     if max(map(len, parts)) > PACKED_BYTES_MAX:

@@ -20,7 +20,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Secret, Service, SpecVersion, get_spec_stack, get_stack_name
 from swarmbus.kit.model.security.stack_ownership import build_not_found_problem, format_stacks
 from swarmbus.kit.model.security.users import User, UserRole, decode_user
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.stacks import STACK_LABEL, may_access_stack
 from swarmbus.kit.model.syntax.image_names import is_stack_name
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.model.workloads.constraints import parse_constraints
@@ -46,7 +46,7 @@ def authorize_build(state: StoreState, user: User | None, needs: BuildNeeds) -> 
 
 
 def _may_build(user: User, stack: str) -> bool:
-    return user.role.covers(UserRole.OPERATOR) and (not user.stacks or matches_any_stack(stack, user.stacks))
+    return user.role.covers(UserRole.OPERATOR) and may_access_stack(stack, user.stacks)
 
 
 def _validate(needs: BuildNeeds) -> None:
@@ -105,7 +105,7 @@ def _check_operators_may_mount(state: StoreState, service: Service, secret: str)
 
 def _check_only_admins_write(state: StoreState, secret: Secret) -> None:
     """Reject a secret that operators can change. Its value can select the packages of an admin's application."""
-    if not any(not each or matches_any_stack(get_stack_name(secret), each) for each in list_operator_scopes(state)):
+    if not any(may_access_stack(get_stack_name(secret), each) for each in list_operator_scopes(state)):
         return
     # A build also protects its secrets, but only while it runs.
     if not Protection(state, {each.name for each, _ in list_builds(state)}).get_reason("secret", secret.name):

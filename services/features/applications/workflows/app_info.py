@@ -18,7 +18,7 @@ from swarmbus.kit.model.releases.commits import find_code_release
 from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Global, Replicated
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.status_text import format_status_message
@@ -111,7 +111,7 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
         processes = tuple(_summarize_process(app, each, statuses.get(each.id)) for each in own)
         maintenance = any(each.maintenance for each in routes)
         reasons = (f"{x.name} {why}" for x in own if (why := admin_only.describe(x.spec, is_current=True)))
-        allowed = (name for name, stacks in (operators or {}).items() if not stacks or matches_any_stack(app, stacks))
+        allowed = (name for name, stacks in (operators or {}).items() if may_access_stack(app, stacks))
         info = AppInfo(
             name=app,
             status=summarize_status(processes, newest, is_in_maintenance=maintenance, is_failing=app in failing_stacks),

@@ -39,9 +39,10 @@ _ELSEWHERE: Final = "/"
 _DATABASE_URL: Final = re.compile(r"(?:postgres|mysql|mariadb|mongodb|redis)[\w+]*://")
 
 
-async def prepare_removal(context: Context, app: str, services: Sequence[Service], *, has_retained: bool) -> bool:
+async def prepare_removal(
+    context: Context, app: str, stored: App, services: Sequence[Service], *, has_retained: bool
+) -> bool:
     """Return whether the variables may have to outlive the services. If so, store the services' generated secrets too."""
-    stored = await fetch_app(context.client, app)
     processes = [each for each in services if is_app_process(each.spec)]
     sources = [each.spec for each in await select_most_trusted(context, processes)] if processes else []
     already_set = stored.environment
@@ -89,18 +90,20 @@ async def _has_data(context: Context, app: str, services: Sequence[Service], sto
     return True
 
 
-async def finish_removal(context: Context, app: str, services: Sequence[Service], *, has_retained: bool) -> None:
-    """Retain the variables of removed services if those have left data, and otherwise remove them."""
+async def finish_removal(
+    context: Context, app: str, services: Sequence[Service], *, has_retained: bool, may_have_data: bool
+) -> None:
+    """Retain the variables of removed services if those have left data, and otherwise remove them.
+
+    ``may_have_data`` is the result of ``prepare_removal``. The record is read again, because a release can change it.
+    """
     stored = await fetch_app(context.client, app)
     has_data = partial(_has_data, context, app, services, stored)
-    if has_retained or await has_data() or not await _wait_for_exits(context, services) or await has_data():
+    if may_have_data and (
+        has_retained or await has_data() or not await _wait_for_exits(context, services) or await has_data()
+    ):
         await _retain_variables(context, app, services)
-    else:
-        await remove_app(context, app)
-
-
-async def remove_app(context: Context, app: str) -> None:
-    if (await fetch_app(context.client, app)).entries:
+    elif stored.entries:
         context.output.print_to_stderr(f"removing the variables and settings of {app}")
         await update_app(context.client, app, lambda old: AppChange(remove=tuple(old.entries.values())))
 
@@ -127,8 +130,7 @@ async def _retain_variables(context: Context, app: str, services: Sequence[Servi
         return AppChange(retained_data=tuple(data))
 
     try:
-        await update_app(context.client, app, retain)
-        stored = await fetch_app(context.client, app)
+        stored = await update_app(context.client, app, retain)
     except SwarmError as error:
         note(f"warning: the variables of {app} remain: {error}")
         return

@@ -24,7 +24,7 @@ from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, NetworkSpec, SecretSpec, ServiceSpec
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.storage.app_directories import is_directory_name
 from swarmbus.kit.model.validation.planned_writes import name_rejected_object
 from swarmbus.kit.model.validation.validate import validate_config_spec, validate_secret_spec
@@ -79,7 +79,7 @@ async def admit_plan(
     checked = {each.name for each in request.services}
     if user.role is UserRole.ADMIN and (unchecked := tuple(_list_unchecked_volumes(plan, checked))):
         operators = (each for each in await client.users.list() if each.role is UserRole.OPERATOR)
-        if any(not each.stacks or matches_any_stack(plan.stack, each.stacks) for each in operators):
+        if any(may_access_stack(plan.stack, each.stacks) for each in operators):
             exposed = (*(exposed or ()), *unchecked)
     volumes = await _distrust_persistent_volumes(client, plan, exposed or ())
     warnings = _check_exposed_volumes(volumes, is_confirmed=is_confirmed)

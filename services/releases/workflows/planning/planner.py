@@ -29,7 +29,7 @@ from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.security.generated_secrets import retain_generated_secrets, select_trusted_specs
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, ServiceSpec
-from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.stacks import STACK_LABEL, check_stack_access
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_app_process
@@ -360,6 +360,5 @@ async def plan_stack(context: Context, file: StackFile, options: DeployOptions) 
         notice = f"would rebuild {', '.join(rebuilt)}; a build that produces the same image replaces no task"
         plan = replace(plan, notices=(notice, *plan.notices))
     stacks = await context.get_permitted_stacks()
-    if stacks and not matches_any_stack(file.name, stacks):
-        raise errors.PermissionDenied(f"you have access only to {', '.join(stacks)}, not to stack {file.name}")
+    check_stack_access(file.name, stacks)
     return file, replace(plan, effects=None) if stacks else plan

@@ -51,7 +51,7 @@ from swarmbus.kit.model.apps.app import App, AppChange, AppEntry, AttachmentRequ
 from swarmbus.kit.model.apps.rendering import render_variables
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import get_argv
-from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.stacks import check_stack_access
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT, find_site
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only
@@ -317,8 +317,7 @@ async def _check_permissions(context: Context, file: StackFile, stack: StackStat
     user = await context.client.whoami()
     if user.role is UserRole.VIEWER:
         raise PermissionDenied(f"cannot set up {file.name}: {user.name} is a viewer")
-    if user.stacks and not matches_any_stack(file.name, user.stacks):
-        raise PermissionDenied(f"you have access only to {', '.join(user.stacks)}, not to stack {file.name}")
+    check_stack_access(file.name, user.stacks)
     check_nodes_can_confine(file, await context.client.nodes.list())
     planned = [each for each in file.services if is_app_process(each)]
     admin_only = await fetch_admin_only(context, planned)
