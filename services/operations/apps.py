@@ -59,7 +59,7 @@ async def store_app_change(client: Client, name: str, change: AppChange, revisio
 
 
 async def update_app(client: Client, name: str, build_change: Callable[[App], AppChange]) -> App:
-    """Store a change that depends on the record, and return the result. ``build_change`` is called again after a conflict."""
+    """Store a change that depends on the record, and return the result. A conflict repeats ``build_change``."""
     for _ in range(WRITE_ATTEMPTS_MAX):
         old = (await fetch_apps(client, name)).get(name, App())
         change = build_change(old)

@@ -296,7 +296,7 @@ GUARDS = (
     _guard(
         "kit/state/route_claims.py",
         "a hostname under another service's wildcard is free",
-        "(host, _wildcard_of(host))",
+        "(host, get_parent_wildcard(host))",
         "(host,)",
         "shell/permissions/test_route_permissions.py",
     ),

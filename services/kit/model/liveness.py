@@ -1,11 +1,11 @@
-"""The conditions on the states of nodes and tasks that many rules share."""
+"""The conditions on the states of nodes, services, and tasks that many rules share."""
 
 from __future__ import annotations
 
 from typing import TypeGuard
 
-from swarmbus.kit.model.objects import Node, Task
-from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.objects import Node, Service, Task
+from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, NodeState, TaskState
 
 
 def is_node_up(node: Node | None) -> TypeGuard[Node]:
@@ -56,3 +56,8 @@ def is_task_running(task: Task) -> bool:
 
 def get_task_finish_time(task: Task) -> float:
     return task.status.applied_at or task.status.timestamp
+
+
+def is_update_in_progress(service: Service) -> bool:
+    """Return whether a service is being updated or rolled back, and isn't paused."""
+    return service.update_status is not None and service.update_status.state in UPDATES_IN_PROGRESS

@@ -13,7 +13,12 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.kit.model.networking.exclusive_hostnames import WEB_PORTS
-from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_routed_hostnames, get_routed_paths
+from swarmbus.kit.model.networking.ingress import (
+    ANY,
+    get_parent_wildcard,
+    get_routed_hostnames,
+    get_routed_paths,
+)
 from swarmbus.kit.model.networking.port_sharing import find_port_sharing_conflict, is_port_shareable
 from swarmbus.kit.model.networking.served_ports import list_served_ports
 from swarmbus.kit.model.objects import Service, get_allocated_ports
@@ -53,8 +58,8 @@ class RouteClaims:
                     name, known = self._ports[key]
                     self._ports[key] = name, known if known.target_port else _merge_derived_ports(known, port)
                 for host in _list_hosts(port):
-                    self._hosts[host][port.published_port] = self._domains[_wildcard_of(host)] = service.name
-                    self._matches[_wildcard_of(host)][host] = self._matches[port.published_port][host] = None
+                    self._hosts[host][port.published_port] = self._domains[get_parent_wildcard(host)] = service.name
+                    self._matches[get_parent_wildcard(host)][host] = self._matches[port.published_port][host] = None
 
     def find_conflicts(
         self, ports: Iterable[PortConfig], before: Iterable[PortConfig], *, allow_broader: bool
@@ -81,7 +86,7 @@ class RouteClaims:
     def _find_owner(self, host: str, number: int) -> RouteConflict | None:
         """Find a service that serves a hostname, by name or wildcard on any port, or as a catch-all."""
         if host != ANY:
-            for pattern in (host, _wildcard_of(host)):
+            for pattern in (host, get_parent_wildcard(host)):
                 if pattern in self._hosts:
                     return RouteConflict(min(self._hosts[pattern].values()), f"already serves {host}")
         for each in _list_site_ports(number):
@@ -148,7 +153,3 @@ def _list_site_ports(number: int) -> tuple[int, ...]:
     if number:
         return (number,)
     return ()
-
-
-def _wildcard_of(host: str) -> str:
-    return WILDCARD + host.partition(".")[2]

@@ -20,7 +20,13 @@ from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.changes import list_changes
 from swarmbus.kit.model.releases.partial_releases import list_setting_targets
-from swarmbus.kit.model.releases.records import Release, ReleaseState, check_is_latest, find_current_release
+from swarmbus.kit.model.releases.records import (
+    Release,
+    ReleaseState,
+    check_is_latest,
+    find_current_release,
+    get_latest_number,
+)
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax.image_names import format_image, is_in_builtin_registry
@@ -272,7 +278,7 @@ class StackHandlers:
             "has_changes": preview.has_changes,
             # A name without a value takes it from the environment of swarmctl, and this command has none.
             "dropped_variables": [name for name in preview.removed_variables if name in file],
-            "follows": history[-1].number if history else 0,
+            "follows": get_latest_number(history),
             "running": _hash_versions(services),
         }
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, is_tls, list_hostnames
+from swarmbus.kit.model.networking.ingress import effective_port, get_parent_wildcard, is_tls, list_hostnames
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.certificates import find_uncertified_hosts
 from swarmbus.kit.model.specs import PortConfig
@@ -55,7 +55,7 @@ def _has_certificate(view: StoreView, service: Service, https: PortConfig, now: 
     """Return whether a domain has a valid certificate. The secret can also be left over from other domains."""
     ingress = effective_port(https, service.spec.annotations.labels).ingress
     hosts = {each.lower() for each in list_hostnames(ingress)}
-    hosts |= {WILDCARD + each.partition(".")[2] for each in hosts}
+    hosts |= set(map(get_parent_wildcard, hosts))
     named = (each for each in view.secrets.values() if each.name.lower() == ingress.tls_secret.lower())
     current = (each.spec.data for each in named if each.superseded_by is None)
     return any(len(find_uncertified_hosts(pem, hosts, now)) < len(hosts) for pem in current)

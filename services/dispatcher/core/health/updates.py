@@ -31,7 +31,7 @@ from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.ids import SecretId, TaskId
-from swarmbus.kit.model.liveness import is_task_active
+from swarmbus.kit.model.liveness import is_task_active, is_update_in_progress
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.previous_release.status_parsing import is_paused_without_evidence
 from swarmbus.kit.model.security.secret_fingerprints import REJECTED_FINGERPRINT_LABEL
@@ -174,7 +174,7 @@ def _suggest_rollback(view: PlannerView, service: Service) -> tuple[Remedy, ...]
 
 def diagnose_mixed_images(view: PlannerView, service: Service, name: str) -> Iterator[Issue]:
     """Yield a finding if tasks run different images while no update is in progress."""
-    if service.update_status is not None and service.update_status.state in UPDATES_IN_PROGRESS:
+    if is_update_in_progress(service):
         return
     tasks = view.tasks_of_service(service.id).values()
     images = describe_running_images(tasks, view.get_spec_versions(service.id).values())

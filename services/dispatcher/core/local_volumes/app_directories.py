@@ -15,10 +15,10 @@ from swarmbus.dispatcher.core.planning.control_loop import PlannerView, get_slot
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.liveness import is_node_up, is_task_active
+from swarmbus.kit.model.liveness import is_node_up, is_task_active, is_update_in_progress
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.specs import is_job
-from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, TaskState
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.app_directories import AppDirectoryReport, AppRole, get_app_directory
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.one_off_tasks import ONE_OFF_LABEL
@@ -66,7 +66,7 @@ def holds_clients(view: StoreView, service: Service) -> bool:
         return False
     if (node_id := find_pinned_node(view, service, 1)) is not None and not is_node_up(view.nodes.get(node_id)):
         return False
-    if service.update_status is not None and service.update_status.state in UPDATES_IN_PROGRESS:
+    if is_update_in_progress(service):
         return True
     tasks = view.tasks_of_service(service.id).values()
     last = max(

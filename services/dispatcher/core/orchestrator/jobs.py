@@ -37,6 +37,7 @@ from swarmbus.kit.model.objects import JobStatus, Service, Task
 from swarmbus.kit.model.paused_activities import get_schedule_activity, is_paused
 from swarmbus.kit.model.specs import CronSchedule, GlobalJob, ReplicatedJob, is_job
 from swarmbus.kit.model.states import Overlap, TaskState
+from swarmbus.kit.model.status.health_summary import should_task_run
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 from swarmbus.kit.model.workloads.standalone_containers import is_standalone
@@ -171,7 +172,7 @@ def is_job_run_active(view: PlannerView, service: Service, now: float) -> Slices
     for slots in iter_batches(view.get_tasks_by_slot(service.id).values()):
         yield
         current = (task for slot in slots for task in slot.values() if task.job_iteration == iteration)
-        if any(is_task_active(task) and task.status.state is not TaskState.COMPLETE for task in current):
+        if any(map(should_task_run, current)):
             return True
     # Treat a job as running also if it has slots that need a task, because right after a task finishes, the next task
     # may not exist yet.

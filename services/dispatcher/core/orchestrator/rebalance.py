@@ -27,7 +27,6 @@ from swarmbus.dispatcher.core.leases.stored import find_lease_holder
 from swarmbus.dispatcher.core.local_volumes.affinity import is_tied_to_volume
 from swarmbus.dispatcher.core.local_volumes.bind_directories import list_task_directories
 from swarmbus.dispatcher.core.orchestrator.global_mode import affects_placement
-from swarmbus.dispatcher.core.orchestrator.rolling_update import is_update_in_progress
 from swarmbus.dispatcher.core.planning.control_loop import (
     AtomicWriteStep,
     Key,
@@ -42,7 +41,7 @@ from swarmbus.dispatcher.core.scheduler.scheduler import Scheduler
 from swarmbus.dispatcher.core.scheduler.scheduler_state import SchedulerState
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, is_on_unusable_node, new_task, with_desired_state
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.liveness import is_task_active
+from swarmbus.kit.model.liveness import is_task_active, is_update_in_progress
 from swarmbus.kit.model.objects import Node, Service, Task
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState

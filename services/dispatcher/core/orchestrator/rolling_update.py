@@ -73,12 +73,13 @@ from swarmbus.dispatcher.core.versions.specs import (
     with_current_protections,
 )
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
-from swarmbus.kit.model.liveness import is_task_active
+from swarmbus.kit.model.liveness import is_task_active, is_update_in_progress
+from swarmbus.kit.model.networking.ingress import has_fixed_host_port
 from swarmbus.kit.model.objects import Node, Object, Resource, Service, Task, UpdateStatus
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.rollback_data import describe_data_change
 from swarmbus.kit.model.specs import Mount, is_global, is_job
-from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, FailureAction, MountType, PublishMode, TaskState, UpdateState
+from swarmbus.kit.model.states import FailureAction, MountType, TaskState, UpdateState
 from swarmbus.kit.model.status.reasons import ReasonCode, UpdateReason
 from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.status.status_text import strip_numbers_from_message, with_update_reason
@@ -382,11 +383,6 @@ def _compute_completion_time(service: Service, progress: Progress) -> float:
     return max([progress.last_done + monitor_s, *progress.delay_deadlines])
 
 
-def is_update_in_progress(service: Service) -> bool:
-    """Return whether a service is being updated or rolled back, and isn't paused."""
-    return service.update_status is not None and service.update_status.state in UPDATES_IN_PROGRESS
-
-
 def get_failure_action(service: Service) -> FailureAction:
     """Return the action to take when the failure ratio is exceeded."""
     status = service.update_status
@@ -469,7 +465,7 @@ def can_run_extra_task(view: PlannerView, service: Service) -> bool:
     after the old task stops, or are caused by other services.
     """
     max_replicas = service.spec.task.placement.max_replicas
-    has_ports = any(p.publish_mode is PublishMode.HOST and p.published_port for p in service.spec.endpoint.ports)
+    has_ports = has_fixed_host_port(service.spec.endpoint)
     if not all(_is_volume_available(view, mount) for mount in service.spec.task.container.mounts):
         return False
     if not max_replicas and not has_ports:

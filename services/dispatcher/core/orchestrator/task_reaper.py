@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import cast
 
-from swarmbus.dispatcher.core.orchestrator.rolling_update import is_update_in_progress
 from swarmbus.dispatcher.core.orchestrator.rotation_crashes import CRASHES_MAX, tolerates_crashes
 from swarmbus.dispatcher.core.orchestrator.update_progress import counts_as_failure
 from swarmbus.dispatcher.core.planning.control_loop import (
@@ -33,7 +32,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     with_task_state,
 )
 from swarmbus.kit.model.ids import ServiceId, TaskId
-from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active
+from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active, is_update_in_progress
 from swarmbus.kit.model.objects import Cluster, Service, Task
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import TaskState

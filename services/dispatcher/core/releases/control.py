@@ -134,7 +134,7 @@ def start_release(
     earlier = list_records(state, plan.stack)
     check_is_latest(plan.follows, history := [each.release for each in earlier])
     is_urgent = operator is None and plan.is_rollback  # Operators must not be able to delay an admin's rollback.
-    _check_steps_are_applied(plan, [each for each in earlier if not (is_urgent and _is_run_by_operator(each))], now)
+    _check_steps_are_applied(plan, [each for each in earlier if not (is_urgent and is_run_by_operator(each))], now)
     _check_plan_is_current(state, plan, earlier)
     if operator is not None:
         _check_may_supersede(state, plan, earlier)
@@ -290,13 +290,13 @@ def _with_rejections(release: Release, times: Mapping[str, float], counts: Mappi
     return replace(release, rejections=pending, rejection_counts={name: counts.get(name, 1) for name in pending})
 
 
-def _is_run_by_operator(record: ReleaseRecord) -> bool:
+def is_run_by_operator(record: ReleaseRecord) -> bool:
     return record.author is not None and record.author.public_key == record.user_key
 
 
 def is_own_release(record: ReleaseRecord, operator: User) -> bool:
     """Return whether an operator started a release. A release from before their demotion remains an admin's."""
-    return record.user_key == operator.public_key and _is_run_by_operator(record)
+    return record.user_key == operator.public_key and is_run_by_operator(record)
 
 
 def _check_steps_are_applied(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], now: float) -> None:
@@ -331,7 +331,7 @@ def _check_may_supersede(state: StoreState, plan: ReleasePlan, earlier: Sequence
 
 def _check_active_limit(plan: ReleasePlan, earlier: Sequence[ReleaseRecord], operator: User | None) -> None:
     active = [
-        each for each in earlier if each.release.state.is_active and _is_run_by_operator(each) == (operator is not None)
+        each for each in earlier if each.release.state.is_active and is_run_by_operator(each) == (operator is not None)
     ]
     if len(active) < ACTIVE_PER_STACK_MAX or (operator is None and plan.is_rollback):
         return

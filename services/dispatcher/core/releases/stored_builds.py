@@ -22,7 +22,7 @@ from swarmbus.kit.model.extensions import BUILD_KIND, ExtensionSpec, ResourceSpe
 from swarmbus.kit.model.ids import ExtensionId, ResourceId
 from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.releases.build_records import PACKED_BYTES_MAX, BuildRecord
-from swarmbus.kit.model.releases.records import RELEASE_STACK_LABEL, Release, decode_releases
+from swarmbus.kit.model.releases.records import RELEASE_STACK_LABEL, Release, decode_releases, get_latest_number
 from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.syntax.image_names import split_image
@@ -59,7 +59,7 @@ def save_build(state: StoreState, request: SaveBuildRequest, user: User | None) 
         )
     history = [each.release for each in list_records(state, stack)]
     is_trusted = record.is_trusted and operator is None and bool(record.digest)
-    record = replace(record, is_trusted=is_trusted, after_release=history[-1].number if history else 0)
+    record = replace(record, is_trusted=is_trusted, after_release=get_latest_number(history))
     if not _is_used(record, history):
         raise NotFound(f"no release of stack {stack} has this image")
     record_id = ResourceId(derive_object_id(BUILD_KIND, repr((stack, record.digest, is_trusted)), ""))

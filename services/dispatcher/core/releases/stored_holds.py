@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.permissions.protection import Protection
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
-from swarmbus.dispatcher.core.releases.control import update_status
+from swarmbus.dispatcher.core.releases.control import is_run_by_operator, update_status
 from swarmbus.dispatcher.core.tasks.lifecycle import stop_task
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.liveness import is_task_active, is_task_running
@@ -50,7 +50,7 @@ def save_status(state: StoreState, release_id: ResourceId, status: ReleaseStatus
 
 def _list_permitted_holds(state: StoreState, record: ReleaseRecord, status: ReleaseStatus) -> Iterator[TrafficHold]:
     """Yield the holds on services that the release's user may change. A hold isn't a request, so nothing else checks it."""
-    is_operator = record.author is not None and record.author.public_key == record.user_key
+    is_operator = is_run_by_operator(record)
     protection = Protection(state)
     for hold in status.holds:
         service = state.services.get(hold.service_id)

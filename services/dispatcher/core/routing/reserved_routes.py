@@ -18,7 +18,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.networking.exclusive_hostnames import RESERVED_ID_PREFIX
 from swarmbus.kit.model.networking.ingress import (
     ANY,
-    WILDCARD,
+    get_parent_wildcard,
     get_routed_hostnames,
     get_routed_paths,
     is_routed_by_name,
@@ -49,7 +49,7 @@ def _select_routes(routes: Iterable[Route], *names: str) -> list[Route]:
 def _build_route(host: str, peers: Sequence[Route]) -> Route | None:
     if not (catch_alls := _select_routes(peers, ANY)):
         return None
-    matches = _select_routes(peers, host, WILDCARD + host.partition(".")[2])
+    matches = _select_routes(peers, host, get_parent_wildcard(host))
     if any(each.ingress.http is None or "/" in get_routed_paths(each.ingress.http) for each in matches):
         return None
     named = _select_routes(matches, host)

@@ -33,7 +33,7 @@ from swarmbus.features.applications.workflows.source.app_source import (
 from swarmbus.features.applications.workflows.source.directory_deploy import Checkout, deploy_app, load_app
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, Problem, SwarmError, get_hints
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.releases.records import ReleasePlan, find_current_release
+from swarmbus.kit.model.releases.records import ReleasePlan, find_current_release, get_latest_number
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.runtime.text_files import is_allowed_path, reading_only_from
@@ -76,7 +76,7 @@ async def deploy_commit(context: Context, app: str, source: CommitSource) -> int
     history = await context.client.releases.list(app)
     deployment = create_api_deployment(
         context.client,
-        DeployOptions(name=app, build="cluster", follows=history[-1].number if history else 0),
+        DeployOptions(name=app, build="cluster", follows=get_latest_number(history)),
         lambda event: note(event.message),
         environment={},
         ttl_s=None,

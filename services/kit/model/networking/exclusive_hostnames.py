@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_routed_hostnames
+from swarmbus.kit.model.networking.ingress import ANY, get_parent_wildcard, get_routed_hostnames
 from swarmbus.kit.model.networking.port_sharing import is_port_shareable
 from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.states import Protocol
@@ -33,7 +33,7 @@ def find_named_overlap(hosts: Iterable[str], port: PortConfig) -> str:
     for host in sorted(hosts):
         if host in names:
             return f"serves {host}"
-        if (pattern := WILDCARD + host.partition(".")[2]) in names:
+        if (pattern := get_parent_wildcard(host)) in names:
             return f"serves {pattern}, which matches {host}"
     return ""
 

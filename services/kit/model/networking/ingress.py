@@ -349,3 +349,8 @@ def _lowercase_hostnames(names: tuple[str, ...]) -> frozenset[str]:
 def has_fixed_host_port(endpoint: EndpointSpec) -> bool:
     """Return whether a task binds a port that no other task on its node can have."""
     return any(port.publish_mode is PublishMode.HOST and port.published_port for port in endpoint.ports)
+
+
+def get_parent_wildcard(host: str) -> str:
+    """Return the wildcard that covers a host, such as ``*.example.org`` for ``shop.example.org``."""
+    return WILDCARD + host.partition(".")[2]

@@ -15,6 +15,7 @@ from swarmbus.kit.model.security.admin_only import AdminOnly
 from swarmbus.kit.model.spec_edits import replace_container, replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.workloads.app_variables import GENERATED_LABEL, without_app_variables
 
 _SECRET: Final = re.compile(r"[0-9a-f]{64}|[A-Za-z0-9+/]{43}=")
@@ -79,4 +80,4 @@ def find_generated_secret(specs: Sequence[ServiceSpec], name: str) -> str:
 
 
 def collect_variables(specs: Sequence[ServiceSpec]) -> dict[str, str]:
-    return dict(entry.partition("=")[::2] for spec in specs for entry in spec.task.container.env)
+    return parse_assignments(*spec.task.container.env for spec in specs)

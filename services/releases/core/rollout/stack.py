@@ -18,7 +18,7 @@ from swarmbus.kit.model.releases.records import (
 )
 from swarmbus.kit.model.releases.steps import has_rollback_state, is_unverified_change
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob, ServiceSpec
-from swarmbus.kit.model.states import FINISHED_UPDATES, DependencyCondition
+from swarmbus.kit.model.states import DependencyCondition
 from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.syntax.image_names import identify_repository
 from swarmbus.kit.model.workloads.app_variables import RELEASE
@@ -28,6 +28,7 @@ from swarmbus.kit.model.workloads.completion import (
     has_health_check,
     is_unscheduled_job,
 )
+from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.releases.core.references import refers_to
 from swarmbus.releases.core.rollout import rollback
 from swarmbus.releases.core.rollout.baseline import list_previous_results, uses_rotated_object
@@ -137,7 +138,7 @@ class StackProgress:
             step.name in self._changed
             or step.name not in self._precedent.accepted
             or uses_rotated_object(self._plan, service)
-            or (service.update_status is not None and service.update_status.state not in FINISHED_UPDATES)
+            or is_being_updated(service)
         )
         baseline = Baseline(
             ports=list_previous_results(self._plan, status, step.name),

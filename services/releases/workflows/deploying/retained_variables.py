@@ -11,7 +11,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -27,6 +26,7 @@ from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.app_directories import get_app_directory
 from swarmbus.kit.model.storage.local_volumes import find_local_volume_mounts
 from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.admin_only import describe_operator_access, fetch_admin_only, select_most_trusted
 from swarmbus.operations.apps import fetch_app, update_app
 from swarmbus.operations.context import Context
@@ -111,14 +111,12 @@ async def finish_removal(
 async def _wait_for_exits(context: Context, services: Sequence[Service]) -> bool:
     """Return whether the tasks with an application directory have exited. A node reports their data before that."""
     writers = Filters(service_ids=tuple(service.id for service in services if get_app_directory(service.spec.task)))
-    deadline = context.clock.monotonic() + _EXIT_TIMEOUT_S
-    while writers.service_ids and any(
-        not task.status.state.terminal for task in await context.client.tasks.list(writers)
-    ):
-        if context.clock.monotonic() >= deadline:
-            return False
-        await asyncio.sleep(_EXIT_POLL_S)
-    return True
+    async for _ in Poll(context.clock, _EXIT_TIMEOUT_S, _EXIT_POLL_S):
+        if not writers.service_ids or all(
+            task.status.state.terminal for task in await context.client.tasks.list(writers)
+        ):
+            return True
+    return False
 
 
 async def _retain_variables(context: Context, app: str, services: Sequence[Service]) -> None:

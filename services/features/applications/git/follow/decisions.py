@@ -23,7 +23,7 @@ from swarmbus.features.applications.core.follow_messages import (
 )
 from swarmbus.features.applications.git.follow.records import Attempt, Follow
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.releases.records import Release, ReleaseState, find_current_release
+from swarmbus.kit.model.releases.records import Release, ReleaseState, find_current_release, get_latest_number
 
 RETRY_DELAYS_S: Final = (15.0, 60.0, 240.0)
 _INTERRUPTED: Final = FollowerResult(job_id="", error="the follower stopped during the deployment", is_retryable=True)
@@ -56,7 +56,7 @@ def apply_report(follow: Follow, report: FollowerReport, releases: Sequence[Rele
             commit=poll.commit,
             path=follow.settings.path,
             task_id=report.task_id,
-            after_release=releases[-1].number if releases else 0,
+            after_release=get_latest_number(releases),
             retries=0 if is_new else attempt.retries,
         )
     return replace(follow, attempt=attempt, poll_error="", failing_since=0.0)

@@ -12,6 +12,7 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.operations.context import Context
 from swarmbus.releases.core.rollout.events import SettingsTarget
 
@@ -48,5 +49,5 @@ def append_host(hosts: str, host: str) -> str:
 
 def find_allowed_hosts(spec: ServiceSpec) -> dict[str, str]:
     """Return the variables that list the hosts that an application allows, unless they are empty."""
-    variables = {name: value for name, _, value in (each.partition("=") for each in spec.task.container.env)}
+    variables = parse_assignments(spec.task.container.env)
     return {name: value for name, value in variables.items() if name.endswith("ALLOWED_HOSTS") and value}
