@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.features.applications.core import app_settings
+from swarmbus.features.applications.release_checks import CHECKS
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.releases.records import SettingsReport
 from swarmbus.releases.workflows.deploy import DeployFailed
@@ -33,7 +35,7 @@ def test_unsafe_settings_are_issue_until_release_that_stays_has_none(run: Any, m
             return [each.remedy for each in (await blog.client.why("blog")).issues if each.text == "debug pages"]
 
         monkeypatch.setattr(http_check, "check_port", respond)
-        monkeypatch.setattr(rollout, "check_settings", check)
+        monkeypatch.setattr(rollout, "load_server_checks", lambda: replace(CHECKS, check_settings=check))
         monkeypatch.setattr(app_settings, "may_run_django", lambda *_, **__: True)  # The fake driver is exempt.
         await deploy("v1")
         assert await list_remedies() == ["fix it"]
