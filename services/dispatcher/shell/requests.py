@@ -76,10 +76,11 @@ from swarmbus.kit.store.client import StoreClient
 SLICE_S = 0.004
 """How long a list request runs before it yields to other work. The current batch is finished first."""
 
+_SERVICE_UPDATES = (control.UPDATE_SERVICE.name, *(x.call.name for x in list_feature_methods() if x.writes_services))
 _REFERENCING_METHODS = frozenset(
-    {control.CREATE_SERVICE.name, control.UPDATE_SERVICE.name, volumes.CREATE_VOLUME.name, backup.RESTORE.name}
+    {control.CREATE_SERVICE.name, *_SERVICE_UPDATES, volumes.CREATE_VOLUME.name, backup.RESTORE.name}
 )
-_ACCESS_METHODS = frozenset({control.UPDATE_SERVICE.name, secrets_configs.ROTATE_SECRET.name})
+_ACCESS_METHODS = frozenset({*_SERVICE_UPDATES, secrets_configs.ROTATE_SECRET.name})
 """The methods that can revoke the access of a port's clients, and so reply only after gateways have the change."""
 _LOGIN_METHODS = (registry_logins.SET_LOGIN.name, registry_logins.REMOVE_LOGIN.name)
 _EXCLUSIVE_METHODS = frozenset(

@@ -8,14 +8,13 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core import definitions, history
+from swarmbus.features.databases.core import definitions, history, stored
 from swarmbus.features.databases.core.remote_copies import build_copy_tags
-from swarmbus.features.databases.core.service_keys import ORIGIN
 from swarmbus.features.databases.records import Database, Engine, Operation
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.volume_backups import records
@@ -24,7 +23,7 @@ from swarmbus.features.volume_backups.core.cluster_coverage import STALE_GRACE_S
 from swarmbus.features.volume_backups.core.cluster_jobs import ClusterBackupsPart, ItemCoverage
 from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.status import get_backed_up_time, latest_backup_time
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Object, Service
 from swarmbus.kit.model.specs import ServiceSpec, VolumeCopy
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
@@ -35,10 +34,11 @@ from swarmbus.kit.state.view import StoreView
 _KIND: Final = "database"
 
 
-def _list_claimed_volumes(services: Iterable[Service], pinned: Iterable[VolumeKey]) -> Iterator[VolumeKey]:
+def _list_claimed_volumes(objects: Sequence[Object], pinned: Iterable[VolumeKey]) -> Iterator[VolumeKey]:
     owned, downloads, mounted = set[str](), set[str](), set[str]()
-    for service in services:
-        if (database := definitions.read_database(service)) is None:
+    databases = {server.id: record.spec for server, record in stored.list_saved(objects)}
+    for service in (obj for obj in objects if isinstance(obj, Service)):
+        if (database := databases.get(service.id)) is None:
             mounted.update(definitions.list_mounted_volumes(service.spec))
             continue
         owned.update(definitions.list_member_volumes(database.instance))
@@ -53,19 +53,21 @@ def _list_claimed_volumes(services: Iterable[Service], pinned: Iterable[VolumeKe
 def _list_permanent(view: StoreView) -> list[tuple[Service, Database]]:
     """Return the databases that need a copy. If two have one instance during a promotion, the older name counts."""
     expiring = {(each.group, each.stack) for each in filter(None, map(parse_expiry_record, view.configs.values()))}
-    servers = [(each, found) for each in view.services.values() if (found := definitions.read_database(each))]
+    servers = [(server, record.spec) for server, record in stored.list_stored(view) if not record.status.is_removing]
     servers.sort(key=lambda pair: (pair[1].is_confined, pair[1].is_stopped, pair[0].meta.created_at, pair[0].id))
     chosen: dict[str, tuple[Service, Database]] = {}
     for server, database in servers:
         is_expiring = database.expires_at is not None and (database.name, database.stack) in expiring
-        if not (database.is_preview or is_expiring or definitions.is_being_removed(server)):
+        if not (database.is_preview or is_expiring):
             chosen.setdefault(database.instance.data_volume, (server, database))
     return sorted(chosen.values(), key=lambda pair: pair[1].name)
 
 
-def _is_being_filled(server: Service, database: Database) -> bool:
-    pending = database.unfinished
-    return ORIGIN.is_set(server.spec) or (pending is not None and pending.operation is not Operation.PROMOTE)
+def _is_being_filled(view: StoreView, server: Service) -> bool:
+    record = stored.read_record(view, server)
+    assert record is not None, "the service is a database's server"
+    pending = record.spec.unfinished
+    return record.status.origin is not None or (pending is not None and pending.operation is not Operation.PROMOTE)
 
 
 def _has_own_source(view: StoreView, database: Database) -> bool:
@@ -80,7 +82,7 @@ def _has_own_source(view: StoreView, database: Database) -> bool:
 
 def _list_jobs(view: StoreView, destination: ClusterDestination) -> Iterator[ServiceSpec]:
     for server, database in _list_permanent(view):
-        if _is_being_filled(server, database) or not _has_own_source(view, database):
+        if _is_being_filled(view, server) or not _has_own_source(view, database):
             continue
         terms = history.read_terms(database)
         # The server's ID outlasts promotions and recoveries, and unlike the first term, no operator can choose it.
@@ -118,7 +120,7 @@ def _describe_lag(view: StoreView, server: Service, database: Database, job: Ser
         volume = view.find_pinned_volume(VolumeKey(engine="", name=history.get_backed_up_volume(database)))
         if volume is not None and not volume.missing and _has_own_source(view, database):
             return ""
-        if _is_being_filled(server, database) or now < server.meta.updated_at + STALE_GRACE_S:
+        if _is_being_filled(view, server) or now < server.meta.updated_at + STALE_GRACE_S:
             return ""
         return f"database {name} is not copied: its {'archive' if database.engine is Engine.POSTGRES else 'volume'} is missing"
     if database.engine is Engine.VALKEY or not (as_of := latest_backup_time(job)):

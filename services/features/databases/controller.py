@@ -8,6 +8,7 @@ from typing import Final
 from swarmbus.dispatcher.shell.controller_part import Controller, ControllerDependencies, ControllerPart
 from swarmbus.features.databases.core.archiver_moves import ArchiveRequest, list_due_operations
 from swarmbus.features.databases.core.operator_backups import JobRequest, list_due_job_updates
+from swarmbus.features.databases.handlers import register_handlers
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.kit.runtime.log import Log
@@ -19,6 +20,7 @@ _log = Log("databases")
 class DatabaseController(Controller):
     def __init__(self, dependencies: ControllerDependencies) -> None:
         self._dependencies = dependencies
+        register_handlers(dependencies.requests)
 
     async def run_as_leader(self) -> None:
         while True:

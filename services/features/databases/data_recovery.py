@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core import definitions, history, recovery_points
+from swarmbus.features.databases.core import definitions, history, recovery_points, stored
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, Manifest, decode_manifest
 from swarmbus.features.databases.core.archive_paths import list_restore_patterns, measure_restore
 from swarmbus.features.databases.core.history_selection import is_only_history
@@ -59,7 +59,9 @@ class _Details(Value, frozen=True, kw_only=True):
 
 def _list_saved(objects: Sequence[Object]) -> list[SavedDatabase]:
     services = [each for each in objects if isinstance(each, Service)]
-    return [SavedDatabase(each, server, services) for server, each in recovery_points.list_saved_databases(services)]
+    saved = recovery_points.resume_interrupted(stored.list_saved(objects))
+    records = [record for _, record in saved]
+    return [SavedDatabase(record, server, services, records) for server, record in saved]
 
 
 async def list_database_items(
@@ -80,7 +82,8 @@ async def list_database_items(
 
 
 async def _build_item(search: _Search, others: Sequence[Database]) -> DataItem:
-    database, server, services = search.saved
+    record, server, services, _ = search.saved
+    database = record.spec
     name, found = database.name, None
     owned = (server, search.saved.archiver, *remote_backup.list_jobs(services, name))
     item = DataItem(
@@ -96,7 +99,7 @@ async def _build_item(search: _Search, others: Sequence[Database]) -> DataItem:
     except DataLoss as error:
         kind, text = ProblemKind.UNREADABLE, f"the copies of database {name} are damaged: {error}"
     has_copy = found is not None or kind is ProblemKind.UNREADABLE
-    if reason := recovery_points.explain_omission(server, database, others, has_copy=has_copy):
+    if reason := recovery_points.explain_omission(record, others, has_copy=has_copy):
         warning = f"database {name} is not recovered, because {reason}"
         return replace(item, volumes=(), details=_Details(is_omitted=True, warnings=(warning,)).encode())
     if database.is_preview:
@@ -133,7 +136,7 @@ class _Search:
         """Return the item with its copy, if it has one. Raises DataLoss if the copies are damaged."""
         database = self.saved.database
         terms = history.read_terms(database)
-        versions = recovery_points.map_runtimes(database, self.saved.services)
+        versions = recovery_points.map_runtimes(database, self.saved.records)
         for source in self._sources:
             copies, at = await self._list_copies(source, database.name), source.limit_time(self.at)
             if source is self._sources[0]:
@@ -177,7 +180,7 @@ class _Search:
         self._warnings.append(f"database {self.saved.database.name} {clause}")
 
     async def _list_copies(self, source: RecoverySource, name: str) -> list[RemoteCopy]:
-        database, server, _ = self.saved
+        database, server = self.saved.database, self.saved.server
         listing = check_listing(await self._reader(source, name + DATABASE_REPOSITORY_SUFFIX))
         if listing.is_partial:
             self._damage = "a snapshot is unreadable, and may be the newest"

@@ -5,9 +5,13 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from swarmbus.kit.model.objects_part import DataStoreType, ObjectsPart
+from swarmbus.kit.model.objects_part import DataStoreType, ObjectsPart, OwnerType
 
+DATABASES_KIND: Final = "swarmbus-databases"
 LOCK_KIND: Final = "swarmbus-engine-locks"
+DEFINITION_LABEL: Final = "swarmbus.database"
+REMOTE_BACKUP_LABEL: Final = "swarmbus.database.remote-backup"
+"""The labels in which version 0.5.0 stores a database (``core/label_records.py``)."""
 _ARCHIVE_VOLUME: Final = re.compile(r"(.+_archive)(-[0-9a-f]{8})?")
 
 
@@ -30,6 +34,14 @@ PART: Final = ObjectsPart(
             },
         ),
     ),
-    sensitive_labels=("swarmbus.database.remote-backup",),
+    owners=(
+        OwnerType(
+            kind=DATABASES_KIND,
+            noun="a database",
+            hint="use `swarmctl db update`, `db stop`, or `db start`",
+            former_labels=(DEFINITION_LABEL, REMOTE_BACKUP_LABEL),
+        ),
+    ),
+    sensitive_labels=(REMOTE_BACKUP_LABEL,),
     shared_resource_kinds=(LOCK_KIND,),
 )

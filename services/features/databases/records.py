@@ -1,13 +1,13 @@
 """Defines what the cluster stores about a database.
 
-A database consists of ordinary objects: a server service, an archiver service, their volumes and secrets, and a network.
-Its *definition* is a label of the server service, so a change of the definition and of the server is one transaction.
+A database is a ``DatabaseRecord``, from which the leader derives a server service and an archiver service. Those have
+volumes, secrets, and a network.
 
 Invariants:
 
 - These types are stored. A field is never renamed or removed, and a new field needs a default.
 - The name determines the URL. The instance determines the data. ``db promote`` gives a name another instance.
-- A server fills an empty volume only while its service has an origin. The origin is removed once the server has run.
+- A server fills an empty volume only while its status has an origin. The origin is removed once the server has run.
 - The superuser has no password. It can connect only through the Unix socket inside the server's task.
 """
 
@@ -18,22 +18,16 @@ from typing import Final
 
 from swarmbus.kit.model.value import Value
 
-DEFINITION_LABEL: Final = "swarmbus.database"
-"""The label of a server service that has its ``Database`` as JSON."""
 MEMBER_LABEL: Final = "swarmbus.database.name"
 """The label of each of a database's objects, with the database's name."""
 ORIGIN_LABEL: Final = "swarmbus.database.origin"
-"""The label of a server service that has its ``Origin`` as JSON. Removing it restarts no task."""
+"""The label through which a server's next task gets its ``Origin`` as JSON. Removing it restarts no task."""
 CONFIGURATION_LABEL: Final = "swarmbus.database.configuration"
-"""The label of a server service that has its ``Configuration`` as JSON, which follows from the definition."""
-REMOTE_BACKUP_LABEL: Final = "swarmbus.database.remote-backup"
-"""The label of a server service that has its ``RemoteBackup`` as JSON. Unlike the definition, only admins can write it."""
+"""The label through which a server's next task gets its ``Configuration`` as JSON."""
 FIRST_NODE_LABEL: Final = "swarmbus.database.first-node"
-"""The label of a server or an archiver whose last constraint, which is the label's value, applies until it has run."""
+"""The label of a server or an archiver whose last constraint, which is the label's value, is the leader's own."""
 ADMIN_LABEL: Final = "swarmbus.database.by-admin"
 """The label of a secret or a network that an admin's command created. Only admins can set it."""
-REMOVING_LABEL: Final = "swarmbus.database.removing"
-"""The label of a server service whose volumes ``db rm`` has started to delete. Such a database never starts again."""
 
 APP_ROLE: Final = "app"
 """The PostgreSQL role of applications, which owns ``APP_DATABASE``."""
@@ -160,7 +154,7 @@ class Database(Value, frozen=True, kw_only=True):
     has_network: bool = False
     """Whether the database has an overlay network of its own, which attached services join."""
     lacks_host_name: bool = False
-    """Whether the name isn't a valid host name, and the server has no alias that is. Read from the spec, never stored."""
+    """Whether the name isn't a valid host name, and the server has no alias that is."""
     is_confined: bool = False
     is_highly_available: bool = False
     """The user's choice. ``Instance.generation`` has the state, which differs during a conversion or an upgrade."""
@@ -191,12 +185,12 @@ class Database(Value, frozen=True, kw_only=True):
     """During a rotation, the SHA-256 hash of the new, random password."""
     history_days: int = HISTORY_DAYS
     remote_backup: RemoteBackup | None = None
-    """Stored in ``REMOTE_BACKUP_LABEL``, and ignored in ``DEFINITION_LABEL``."""
+    """Only admins can change it."""
     expires_at: float | None = None
     """The Unix time at which a fork is deleted. The leader reads it from an expiry record, and not from here."""
     unfinished: Unfinished | None = None
     terms: tuple[Term, ...] = ()
-    """The history of the name. Only ``apply_database`` writes it, and ``read_terms`` reads it."""
+    """The history of the name. Only the leader writes it, and ``read_terms`` reads it."""
     former_name: str = ""
     """The database that had this instance until a promotion or an upgrade. Its repository has the earlier snapshots."""
 
@@ -227,3 +221,34 @@ class UpgradeOrigin(Value, frozen=True, kw_only=True, tag="upgrade"):
 
 
 Origin = EmptyOrigin | ArchiveOrigin | UpgradeOrigin
+
+
+class Runtime(Value, frozen=True, kw_only=True):
+    """The image with a database's engine."""
+
+    image: str
+    architectures: tuple[str, ...] = ()
+    """The architectures that the image has packages for."""
+    upgrade_image: str = ""
+    """The image that also has the previous major version, for a server with an ``UpgradeOrigin``."""
+
+
+class Status(Value, frozen=True, kw_only=True):
+    """The progress of a database, which only the leader writes."""
+
+    origin: Origin | None = None
+    """The source of the data, until the server has run."""
+    server_constraint: str = ""
+    """Selects the node on which the server creates its volume, until it has run."""
+    archiver_constraint: str = ""
+    """Keeps a new archive off the server's node until the archiver has run, or makes the archiver wait."""
+    password_ids: tuple[str, ...] = ()
+    """The versions of the application's password between which the server switches without a restart."""
+    is_removing: bool = False
+    """Whether ``db rm`` has started to delete the volumes. Such a database never starts again."""
+
+
+class DatabaseRecord(Value, frozen=True, kw_only=True):
+    spec: Database
+    runtime: Runtime
+    status: Status = Status()

@@ -7,23 +7,22 @@ from typing import Final
 from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType, LabelPermissions
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.permissions.reserved_labels import ADMINS_ONLY, ON_SERVICES, REMOVABLE
-from swarmbus.features.databases.core.first_start import restore_without_origin
+from swarmbus.features.databases.core.derivation import restore_without_origin
 from swarmbus.features.databases.core.issues import find_volume_owner
+from swarmbus.features.databases.core.label_records import REMOVING_LABEL
+from swarmbus.features.databases.objects import DEFINITION_LABEL, REMOTE_BACKUP_LABEL
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     CONFIGURATION_LABEL,
-    DEFINITION_LABEL,
     FIRST_NODE_LABEL,
     MEMBER_LABEL,
     ORIGIN_LABEL,
-    REMOTE_BACKUP_LABEL,
-    REMOVING_LABEL,
 )
 
 _MEMBERS: Final = (LabeledObjectType.SERVICE, LabeledObjectType.SECRET, LabeledObjectType.NETWORK)
 
 PART: Final = RulesPart(
-    # An operator's labels grant nothing, because ``core/definitions.py`` checks them against the service's spec.
+    # The leader sets these labels in an operator's name. On any other service, they grant nothing.
     reserved_labels={
         **dict.fromkeys((DEFINITION_LABEL, FIRST_NODE_LABEL, ORIGIN_LABEL, REMOVING_LABEL), ON_SERVICES),
         MEMBER_LABEL: LabelPermissions(set_on=_MEMBERS, removable=True),

@@ -32,7 +32,9 @@ class FeatureMethod(Struct, frozen=True, kw_only=True):
     is_serialized: bool = False
     """Whether the leader handles one such request at a time."""
     is_self_authorizing: bool = False
-    """Whether the method writes only system objects, so that its handler checks the caller instead of the leader."""
+    """Whether the method's handler checks the caller, instead of the leader's rules for each written object."""
+    writes_services: bool = False
+    """Whether the method needs the locks of a service's update, and likewise waits for the gateways."""
 
 
 class MethodsPart(FeaturePart, frozen=True, kw_only=True):

@@ -35,14 +35,12 @@ def check_direct_edit(old: ServiceSpec | None, new: ServiceSpec) -> None:
     owner_kind = before.get(OWNER_LABEL, "").partition(":")[0]
     for owner in list_owner_types():
         if owner.kind == owner_kind and not is_restart:
-            raise FailedPrecondition(
-                f"cannot change service {name}, because it is part of {owner.noun}", hint=owner.hint
-            )
+            raise FailedPrecondition(f"cannot change service {name}, because it is part of {owner.noun}: {owner.hint}")
     for label in (OWNER_LABEL, *(*owner.former_labels for owner in list_owner_types())):
         if label in labels and labels[label] != before.get(label):
             raise FailedPrecondition(
-                f"cannot set the label {label} of service {name}, because only the cluster writes it",
-                hint="remove the label; if a swarmctl command has set it, upgrade swarmctl",
+                f"cannot set the label {label} of service {name}, because only the cluster writes it: "
+                "remove the label or, if a swarmctl command has set it, upgrade swarmctl"
             )
 
 

@@ -10,7 +10,8 @@ from urllib.parse import urlsplit
 import pytest
 
 from swarmbus import list_databases
-from swarmbus.features.databases.records import DEFINITION_LABEL, Engine
+from swarmbus.features.databases.objects import DEFINITION_LABEL
+from swarmbus.features.databases.records import Engine
 from tests.support.nodes.database_cluster import MARKS, DatabaseCluster, database_cluster
 from tests.support.third_party.database_runtimes import install_runtime
 from tests.support.third_party.docker_engine import IMAGE
@@ -100,12 +101,10 @@ def test_operator_database_is_confined_and_counts_toward_quota(cluster: Database
     assert cluster.sql("shop_db", "select 1", user="operator") == "1"
     assert cluster.swarmctl("db", "ls", "-q", user="operator").stdout == "shop_db\n"
 
-    # An admin's command must not act on a definition that the operator has edited.
     definition = cluster.inspect("shop_db")["definition"]
     assert definition["is_confined"]
-    relabel = ("service", "update", "--detach", "shop_db", "--label-add")
-    cluster.swarmctl(*relabel, f"{DEFINITION_LABEL}={json.dumps(definition | {'is_confined': False})}", user="operator")
-    assert "isolation" in cluster.swarmctl("db", "update", "shop_db", code=1).stderr
-    cluster.swarmctl(*relabel, f"{DEFINITION_LABEL}={json.dumps(definition)}", user="operator")
+    forged = f"{DEFINITION_LABEL}={json.dumps(definition | {'is_confined': False})}"
+    edit = cluster.swarmctl("service", "update", "shop_db", "--label-add", forged, user="operator", code=1)
+    assert "swarmctl db update" in edit.stderr
     cluster.swarmctl("db", "rm", "shop_db", "--confirm", "shop_db", user="operator")
     assert "shop_db" not in cluster.manager.swarmctl("volume", "ls")

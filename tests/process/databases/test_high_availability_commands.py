@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import Instance, Operation, Unfinished
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.operations.context import CallbackReporter, Context
@@ -37,8 +37,7 @@ def get_primary_slot(cluster: DatabaseCluster, name: str) -> int:
 
 
 def get_instance(cluster: DatabaseCluster, name: str) -> Instance:
-    with cluster.manager.client() as client:
-        return definitions.parse_database(client.services.get(name).spec).instance
+    return msgspec.convert(cluster.inspect(name)["definition"]["instance"], Instance)
 
 
 async def store_promoted_candidate(cluster: DatabaseCluster, name: str, replaced: str, instance: Instance) -> None:

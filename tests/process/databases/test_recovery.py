@@ -9,12 +9,16 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.client.client import Client
 from swarmbus.features.databases.records import Engine
-from swarmbus.kit.model.retained_objects import RETAINED_LABEL
+from swarmbus.features.databases.workflows.lifecycle import get_database
+from swarmbus.features.databases.workflows.removal import discard_database
 from swarmbus.kit.model.stored_operations import OperationState
+from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.nodes.database_cluster import MARKS, database_cluster
 from tests.support.nodes.database_commands import Databases
 from tests.support.nodes.swarm import SwarmNode
+from tests.support.running import run_async
 from tests.support.third_party.database_runtimes import download_runtime, install_runtime
 from tests.support.waiting import wait_until
 
@@ -128,10 +132,14 @@ def test_database_adopts_volume_and_keeps_it_after_failure(node: SwarmNode, db: 
     adopt = ("adopt", volume, "--as", "found", "--unconfined", "--engine")
     assert "it is used by blog" in db.run(*adopt, "postgres:18", fails=True)
     db.run("stop", "blog")
-    with node.client() as client:  # As after a cluster restore, the volumes have no database.
-        for name in ("blog-archiver", "blog"):
-            node.swarmctl("service", "update", "--detach", "--label-rm", RETAINED_LABEL, name)
-            client.services.remove(name)
+
+    async def lose_definition() -> None:
+        """As after a cluster restore, the volumes have no database."""
+        async with Client(node.control_socket) as client:
+            context = Context(client, CallbackReporter(None))
+            await discard_database(context, await get_database(context, "blog"), keep_volumes=True)
+
+    run_async(lose_definition())
 
     assert "is from PostgreSQL 18" in db.run(*adopt, "postgres:17", fails=True)
     assert "found" not in db.list()

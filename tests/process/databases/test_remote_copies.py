@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
-from contextlib import AbstractContextManager
+import signal
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 import pytest
@@ -99,10 +101,10 @@ def test_archiver_moves_and_continues_remote_copy_when_its_node_is_removed(tmp_p
         with manager.client() as client:
             (archiver,) = (x for x in client.services.tasks("shop-archiver") if not x.status.state.terminal)
             assert archiver.node_id == client.nodes.get("n2").id
-            client.services.scale("shop-archiver", 0)  # A task would outlive its node's processes.
-            wait_until(lambda: all(x.status.state.terminal for x in client.services.tasks("shop-archiver")), "its exit")
             lose_host(manager, worker)
-            client.services.scale("shop-archiver", 1)
+            with suppress(ProcessLookupError):  # A task outlives its node's processes.
+                os.kill(archiver.status.pid, signal.SIGTERM)
+            wait_until(lambda: not Path(f"/proc/{archiver.status.pid}/cwd").exists(), "the archiver has exited")
         db.query("shop", "insert into orders values (2)")
         unarchived = db.read_time("shop")
         db.query("shop", "insert into orders values (3)")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.requests import volume_to_remove
 from swarmbus.dispatcher.core.permissions.protection import Protection
-from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core import stored
 from swarmbus.features.databases.core.archive_schedule import DAY_S
 from swarmbus.features.databases.core.archiver_moves import (
     EXPIRY_KIND,
@@ -27,6 +28,7 @@ from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.task_contract import ARCHIVE_FACT, ArchiveSummary, Period
 from swarmbus.features.databases.workflows import lifecycle, remote_backup, removal
 from swarmbus.features.databases.workflows.archiver_moves import EXPIRE_ARCHIVE, MOVE_ARCHIVER
+from swarmbus.features.databases.workflows.records import update_record
 from swarmbus.kit.errors import FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.messages.host_usage import DiskUsage, HostUsage, NodeUsage
@@ -60,7 +62,7 @@ class Cluster(members.Cluster):
 
     @property
     def archive(self) -> str:
-        return definitions.parse_database(self.server.spec).instance.archive_volume
+        return stored.read_database(self.state, self.server).instance.archive_volume
 
     def list_due(self, after_s: float = 0.0) -> list[tuple[str, ArchiveRequest]]:
         return list(list_due_operations(self.state, self.now + after_s))
@@ -156,10 +158,10 @@ def test_archiver_does_not_start_empty_when_its_node_is_removed(database: Databa
 
 def test_waiting_archiver_task_does_not_start_empty_when_node_is_removed() -> None:
     cluster = Cluster()
-    cluster.run(lambda context: context.client.services.scale(ARCHIVER, 0))
+    cluster.run(lambda context: update_record(context.client, NAME, partial(replace, is_stopped=True)))
     cluster.advance_time(60)
     cluster.lose_node(cluster.archive_node)
-    cluster.run(lambda context: context.client.services.scale(ARCHIVER, 1))
+    cluster.run(lambda context: update_record(context.client, NAME, partial(replace, is_stopped=False)))
     cluster.advance_time(1)
     cluster.force_removal(cluster.archive_node)
     assert (cluster.running(ARCHIVER), cluster.list_due()) == ([], [(MOVE_KIND, REQUEST)])

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup import split_into_batches
-from swarmbus.features.databases.core import history, specs
+from swarmbus.features.databases.core import history, stored
 from swarmbus.features.databases.core.remote_copies import build_copy_tags, format_periods_tag
 from swarmbus.features.databases.data_recovery import list_database_items, recover_database_item
 from swarmbus.features.databases.records import Database, EmptyOrigin, Operation, Unfinished
@@ -36,7 +36,7 @@ from swarmbus.features.volume_backups.core.listings import Listing, ListingFailu
 from swarmbus.features.volume_backups.workflows import cluster_copies
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.messages.exec import TaskCall
-from swarmbus.kit.model.objects import LocalVolume, Object, Service
+from swarmbus.kit.model.objects import LocalVolume, Object, Resource, Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.operations.context import Context
@@ -103,7 +103,14 @@ def build_cluster(*steps: Step, nodes: int = 1) -> Cluster:
 
 
 def save(cluster: Cluster) -> list[Object]:
-    return [*cluster.state.secrets.values(), *cluster.state.networks.values(), *cluster.state.services.values()]
+    state = cluster.state
+    return [
+        *state.secrets.values(),
+        *state.networks.values(),
+        *state.extensions.values(),
+        *state.resources.values(),
+        *state.services.values(),
+    ]
 
 
 def list_items(
@@ -130,7 +137,7 @@ def recover(cluster: Cluster, objects: Sequence[Object], item: DataItem, *, at_w
     )
 
     async def run(context: Context) -> None:
-        foundation = split_into_batches((each,) for each in objects if not isinstance(each, Service))
+        foundation = split_into_batches((each,) for each in objects if not isinstance(each, Service | Resource))
         await context.client.backups.recover(foundation, at=1.0)
         outcomes.append(await run_with_crash(context, kind, item, at_write=at_write))
 
@@ -140,7 +147,13 @@ def recover(cluster: Cluster, objects: Sequence[Object], item: DataItem, *, at_w
 
 
 def redefine(objects: Sequence[Object], database: Database) -> list[Object]:
-    return [replace(x, spec=specs.with_definition(x.spec, database)) if x.name == database.name else x for x in objects]
+    def change(obj: Object) -> Object:
+        record = stored.RECORDS.decode(obj) if stored.RECORDS.get_key(obj) else None
+        if record is None or record.spec.name != database.name:
+            return obj
+        return replace(obj, spec=replace(obj.spec, payload=msgspec.json.encode(replace(record, spec=database))))
+
+    return [*map(change, objects)]
 
 
 async def stop(context: Context) -> None:
@@ -168,7 +181,7 @@ def test_database_is_recovered_in_place_when_runner_dies_at_any_write(
         outcome = recover(new, save(lost), item, at_write=at_write)
         assert outcome.result == RecoveredItem(as_of=item.as_of)
         assert new.describe() == {"prod": f"prod x{servers}"}
-        assert {each.id for each in save(new)} == {each.id for each in save(lost)}
+        assert {each.id for each in save(new) if "started-versions" not in each.id} == {each.id for each in save(lost)}
         assert new.databases["prod"].instance.data_volume != old.instance.data_volume
         assert replace(new.databases["prod"], instance=old.instance, terms=old.terms) == old
         if not outcome.has_crashed:

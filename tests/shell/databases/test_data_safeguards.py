@@ -18,6 +18,7 @@ from swarmbus.features.databases.workflows.upgrade import upgrade_database
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.ids import SecretId
 from tests.shell.databases.test_database_conversions import SINGLE, Cluster
+from tests.support.inputs.stored_databases import put_database
 from tests.support.waiting import scaled
 
 
@@ -35,8 +36,7 @@ def test_resumed_upgrade_rejects_copy_when_original_has_run_since(is_stopped_aga
     )
     cluster.add_objects(copy, by_admin=True)
     secret_ids = {name: SecretId(name) for name in specs.list_secret_files(copy)}
-    spec = specs.build_server_spec(copy, specs.References(image="", secret_ids=secret_ids))
-    cluster.run(lambda context: context.client.services.create(spec))
+    put_database(cluster, copy, specs.References(image="", secret_ids=secret_ids))
     cluster.store(old)
     cluster.store(replace(old, is_stopped=is_stopped_again))
     before = {each.name: each.spec for each in cluster.state.services.values()}

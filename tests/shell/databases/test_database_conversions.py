@@ -8,12 +8,12 @@ from unittest.mock import AsyncMock
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.local_volumes.affinity import iter_pinned_volume_slots
 from swarmbus.dispatcher.core.local_volumes.requests import describe_volumes_lost_with_node
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.features.databases.core import definitions, specs
 from swarmbus.features.databases.core.declarations import DeclaredDatabase, apply_declaration, describe_changes
+from swarmbus.features.databases.core.stored import read_database
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import Database, Engine, Operation, Unfinished
 from swarmbus.features.databases.workflows import (
@@ -26,7 +26,6 @@ from swarmbus.features.databases.workflows import (
     runtimes,
 )
 from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
-from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.objects import Secret, Service, Task
 from swarmbus.kit.model.specs import Mount, SecretSpec
@@ -37,6 +36,7 @@ from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import Context
 from tests.shell.databases import test_database_permissions as permissions
 from tests.support.components.user_requests import OPERATOR, SITE_OPERATOR, build_spec, build_state
+from tests.support.inputs.stored_databases import put_database
 from tests.support.inputs.stored_leases import build_lease_objects
 from tests.support.simulated.convergence import MemorySwarm, a_node
 from tests.unit.dispatcher.test_local_volumes import add_copies
@@ -66,15 +66,14 @@ class Cluster(permissions.Cluster):
 
     @property
     def server(self) -> Service:
-        return self.state.services[ServiceId("prod")]
+        return self.service("prod")
+
+    @property
+    def database(self) -> Database | None:
+        return read_database(self.state, self.server)
 
     def store(self, database: Database) -> None:
-        spec = specs.build_server_spec(database, REFERENCES)
-        if ServiceId("prod") in self.state.services:
-            request = UpdateServiceRequest(service_id=self.server.id, version=self.server.meta.version, spec=spec)
-            self.write(*update_service(self.state, request, self.now).ops)
-        else:
-            self.write(*create_service(self.state, CreateServiceRequest(spec=spec), ServiceId("prod"), self.now).ops)
+        put_database(self, database, REFERENCES)
         self.settle()
         self.advance_time(30)
 
@@ -161,7 +160,7 @@ def test_write_with_version_is_rejected_when_members_have_started_since() -> Non
     cluster.store(MEMBERS)
     with pytest.raises(Conflict):
         cluster.run(lambda x: lifecycle.apply_database(x, SINGLE, replaces=MEMBERS.instance, version=version))
-    assert definitions.read_database(cluster.server) == MEMBERS
+    assert cluster.database == MEMBERS
 
 
 @pytest.mark.parametrize(
@@ -270,18 +269,16 @@ def test_repeated_promotion_keeps_members_that_name_has_gained_since(monkeypatch
     candidate = replace(SINGLE, name="copy", port=30600, is_stopped=True, unfinished=pending)
     secret_ids = {name: SecretId(name) for name in specs.list_secret_files(candidate)}
     cluster.add_objects(candidate)
-    cluster.add_service(specs.build_server_spec(candidate, replace(REFERENCES, secret_ids=secret_ids)))
+    put_database(cluster, candidate, replace(REFERENCES, secret_ids=secret_ids))
     running = cluster.list_running()
 
     async def promote_until_candidate_is_removed(context: Context) -> None:
         async with asyncio.TaskGroup() as group:
             promotion = group.create_task(promote.promote_database(context, "copy", "prod", force=True))
             is_removed = asyncio.Event()
-            cluster.on_events.append(
-                lambda _: None if ServiceId("copy") in cluster.state.services else is_removed.set()
-            )
+            cluster.on_events.append(lambda _: None if cluster.state.find_service_by_name("copy") else is_removed.set())
             await is_removed.wait()
             promotion.cancel()  # The remaining steps run programs in the members.
 
     cluster.run(promote_until_candidate_is_removed)
-    assert (definitions.read_database(cluster.server), cluster.list_running()) == (MEMBERS, running)
+    assert (cluster.database, cluster.list_running()) == (MEMBERS, running)

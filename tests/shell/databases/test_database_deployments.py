@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.workflows import attachments
 from swarmbus.features.databases.workflows.lifecycle import new_database
@@ -17,6 +16,8 @@ from swarmbus.kit.model.apps.app import App, AttachmentRequest, Trust
 from swarmbus.kit.model.releases.records import ReleaseStatus, SettingsReport
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkAttachmentConfig, ServiceSpec
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack
 from swarmbus.releases.workflows.planning.providers import StackState
 from tests.shell.databases.test_database_guards import (
     ADMIN,
@@ -83,9 +84,12 @@ def test_preview_gets_only_private_databases_that_expire_with_it(field: str) -> 
         "shop_web": {"shop_db", "shop_prod"},
         "shop_job": {"shop_prod"},
     }
-    databases = [definitions.parse_database(each) for each in planned.objects if isinstance(each, ServiceSpec)]
-    assert [(x.is_preview, x.is_public, x.is_confined) for x in databases] == [(True, False, False)] * 2
-    assert planned.volumes == tuple(f"node/{each.instance.data_volume}" for each in databases)
+    servers = [each for each in planned.objects if isinstance(each, ServiceSpec)]
+    assert [expires_with_stack(each.annotations.labels, "shop") and not is_confined(each.task) for each in servers] == [
+        True
+    ] * 2
+    assert {port.ingress.addresses for each in servers for port in each.endpoint.ports} == {("127.0.0.1",)}
+    assert planned.volumes == tuple(f"node/{each.task.container.mounts[0].source}" for each in servers)
 
 
 @pytest.mark.parametrize("has_confined_database", [False, True])

@@ -9,7 +9,7 @@ from functools import partial
 from io import StringIO
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 from zlib import crc32
 
 import pytest
@@ -110,7 +110,7 @@ async def stub_exec(context: Context) -> None:
 
 
 async def mark_removed(context: Context) -> None:
-    await context.client.services.update("prod", partial(removal._mark_removed, database=PROD))
+    await removal.start_removal(context, PROD)
 
 
 REJECTIONS = {
@@ -126,7 +126,11 @@ REJECTIONS = {
     "out of its stack": ((SHOP,), "fork shop_db --as blog_db --stack blog", OPERATOR),
     "copy already exists": ((PROD, UNFINISHED), "restore prod --as copy", ADMIN),
     "only admins can use": ((), f"restore prod --as shop_db --from {REMOTE.to}", OPERATOR),
-    "only admins can choose": ((replace(PROD, remote_backup=REMOTE),), "update prod --backup-to ''", OPERATOR),
+    "only admins can choose": (
+        (replace(PROD, is_confined=True, remote_backup=REMOTE),),
+        "update prod --backup-to ''",
+        OPERATOR,
+    ),
     "prod runs on volume": ((PROD, TWIN), "start copy", ADMIN),
     "partly removed": ((PROD, mark_removed), "start prod", ADMIN),
     "must be confined": ((replace(PROD, is_confined=True),), partial(lifecycle.apply_database, database=TWIN), ADMIN),
@@ -243,7 +247,8 @@ def test_leader_creates_and_removes_backup_job_of_confined_valkey() -> None:
         assert not any(list_due_job_updates(cluster.state, 9e9))
         return list_copied(cluster)
 
-    cluster.run(to_step(cache := define(request.name, Engine.VALKEY, is_confined=True)), caller=OPERATOR)
+    with patch("swarmbus.dispatcher.core.permissions.check.find_image_denial", return_value=""):  # No image is stored.
+        cluster.run(to_step(cache := define(request.name, Engine.VALKEY, is_confined=True)), caller=OPERATOR)
     assert update_job() == {cache.instance.data_volume}
     cluster.run(to_step("rm shop_cache --confirm shop_cache"), caller=OPERATOR)
     assert not update_job()

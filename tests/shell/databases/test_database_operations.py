@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from itertools import count
+from math import inf
 from typing import Any, NamedTuple
 from unittest.mock import AsyncMock, patch
 
@@ -15,7 +17,9 @@ from swarmbus.client.operations import Operations
 from swarmbus.dispatcher.core.local_volumes.affinity import build_former_node
 from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_absent_hosts, record_rejoined_hosts
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
-from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases import handlers
+from swarmbus.features.databases.core import definitions, stored
+from swarmbus.features.databases.core.specs import ORIGIN
 from swarmbus.features.databases.records import MEMBER_LABEL, Database, Origin
 from swarmbus.features.databases.task_contract import Program
 from swarmbus.features.databases.workflows import (
@@ -33,11 +37,13 @@ from swarmbus.features.databases.workflows import (
     upgrade,
 )
 from swarmbus.features.databases.workflows.management import Settings
+from swarmbus.features.databases.workflows.records import update_record
 from swarmbus.features.databases.workflows.restore import RestoreRequest
 from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.messages import control
 from swarmbus.kit.model.ids import NodeId, ResourceId
 from swarmbus.kit.model.objects import LocalVolume, Service, get_stack_name
+from swarmbus.kit.model.security.users import User, UserRole
 from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
 from swarmbus.kit.model.stored_operations import OperationScope, StoredOperation
@@ -63,15 +69,18 @@ POSITION, ADMIN = "0/3000060", control.CallerInfo()
 
 
 class Cluster(MemorySwarm):
-    def __init__(self, original: Cluster | None = None, nodes: int = 1) -> None:
-        super().__init__(0, seed=1 if original is None else 2)
+    def __init__(self, original: Cluster | None = None, nodes: int = 1, *, may_return: bool = False) -> None:
+        """With ``may_return``, a manager can return to 0.5.0, so labels store the databases."""
+        super().__init__(0, seed=nodes if original is None else 9)
+        if may_return:
+            self.write(build_update_op(replace(self.state.cluster, migrated=0)))
         self.origins: dict[str, Origin] = {}
         self.removed: set[str] = set()
         self.on_events.append(self._record_origins)
         if original is not None:
             self.now = original.now
-            stored = original.state.iter_objects_as_creates()
-            self.load(decode_object(each.table, each.object) for each in stored if each.table is not Table.CLUSTER)
+            objects = original.state.iter_objects_as_creates()
+            self.load(decode_object(each.table, each.object) for each in objects if each.table is not Table.CLUSTER)
             self.become_leader()
             return
         for name in (f"n{number + 1}" for number in range(nodes)):
@@ -81,7 +90,7 @@ class Cluster(MemorySwarm):
 
     @property
     def databases(self) -> dict[str, Database]:
-        return {x.name: x for x in filter(None, map(definitions.read_database, self.state.services.values()))}
+        return {x.name: x for x in stored.list_databases(self.state)}
 
     @property
     def volumes(self) -> set[str]:
@@ -89,7 +98,7 @@ class Cluster(MemorySwarm):
 
     def _record_origins(self, events: list[ObjectChangeEvent]) -> None:
         services = (each.new for each in events if isinstance(each.new, Service))
-        self.origins |= {each.name: origin for each in services if (origin := definitions.read_origin(each.spec))}
+        self.origins |= {each.name: origin for each in services if (origin := ORIGIN.read(each.spec))}
 
     def _remove_volume(self, volume: LocalVolume) -> None:
         self.removed.add(volume.name)
@@ -97,7 +106,7 @@ class Cluster(MemorySwarm):
         self.settle()
 
     def run(self, *steps: Step, caller: control.CallerInfo = ADMIN) -> Any:
-        """Return the result of the last step. The leader doesn't check the caller's permissions."""
+        """Return the result of the last step. The leader checks the caller's permissions only for a record."""
         results = [None]
 
         async def get_version(*_: object) -> control.VersionReply:
@@ -118,7 +127,11 @@ class Cluster(MemorySwarm):
                 results.extend([await step(Context(client, CallbackReporter(None), clock)) for step in steps])
             await bus.close()
 
-        with patch.object(simulated_control._Leader, "request_volume_removal", self._remove_volume, create=True):
+        user = User(name="olga", role=caller.role, public_key=b"", ends_at=inf)
+        with (
+            patch.object(simulated_control._Leader, "request_volume_removal", self._remove_volume, create=True),
+            patch.object(handlers, "find_user", return_value=None if caller.role is UserRole.ADMIN else user),
+        ):
             run_virtual(scenario, horizon_s=600)
         self.advance_time(30)
         return results[-1]
@@ -152,6 +165,8 @@ class Cluster(MemorySwarm):
             replicas = 0 if database.is_stopped else len(members)
             states[name] = f"{instance.data_volume.rpartition('-')[0]} x{replicas}"
         assert expected <= self.volumes
+        records = set(filter(None, map(stored.RECORDS.get_key, self.state.resources.values())))
+        assert records == {self.service(name).id for name in states if self.state.cluster.migrated}
         assert all(each.startswith("lost-") for each in self.volumes - expected)
         for table in (self.state.services, self.state.secrets, self.state.networks):
             assert {each.spec.annotations.labels.get(MEMBER_LABEL) for each in table.values()} <= {None, *states}
@@ -262,10 +277,13 @@ def test_receiving_stack_never_controls_task_that_mounts_archive() -> None:
     assert (readers, cluster.databases["site_db"].is_confined) == ({""}, True)
 
 
-def test_upgrade_is_undone_when_original_is_scaled_up_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_is_undone_when_original_is_started_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     cluster.run(*PROD)
-    monkeypatch.setattr(operations, "wait_until_filled", lambda context, _: context.client.services.scale("prod", 1))
+    start = partial(replace, is_stopped=False)
+    monkeypatch.setattr(
+        operations, "wait_until_filled", lambda context, _: update_record(context.client, "prod", start)
+    )
     assert "started or changed prod" in str(cluster.crash(upgrade_prod, 0).error)
     assert cluster.describe() == {"prod": "prod x1"}
 

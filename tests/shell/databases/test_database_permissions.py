@@ -10,8 +10,10 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.features.databases.core import definitions, specs
-from swarmbus.features.databases.records import Database, Engine, Operation, Unfinished
+from swarmbus.features.databases.messages import UpdateDatabaseRequest
+from swarmbus.features.databases.records import Database, Engine, Operation, Runtime, Unfinished
 from swarmbus.features.databases.workflows import lifecycle, promote, removal, restore
+from swarmbus.features.databases.workflows.records import send_update
 from swarmbus.features.databases.workflows.restore import RestoreRequest
 from swarmbus.features.databases.workflows.restore_sources import RestoreSource
 from swarmbus.gateway.core.authorization.stack_scope import _strip_node_details
@@ -24,10 +26,11 @@ from swarmbus.kit.model.specs import Annotations, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
-from swarmbus.kit.state.transaction import create
+from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.components.user_requests import OPERATOR
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
+from tests.support.inputs.stored_databases import put_database
 from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_node
 from tests.support.simulated.simulated_control import SOCKET, methods_of
@@ -94,28 +97,25 @@ def test_0_5_0_client_of_one_stack_sees_that_manager_supports_databases() -> Non
 @pytest.mark.parametrize("database", [PROD, CONFINED], ids=["unconfined", "confined"])
 @pytest.mark.parametrize("noun", ["secret", "network"])
 def test_admin_does_not_adopt_object_of_operator(database: Database, noun: str) -> None:
-    cluster, spec = Cluster(), specs.build_server_spec(database, REFERENCES)
-    cluster.add_objects(database)
-    cluster.add_objects(replace(database, name="other"))
-    if noun == "secret":
-        spec = replace(spec, task=replace(spec.task, container=replace(spec.task.container, secrets=())))
-    else:
-        spec = specs.build_server_spec(database, replace(REFERENCES, network_id=NetworkId("other-network")))
-    cluster.add_service(spec)
+    cluster = Cluster()
+    cluster.add_objects(database, by_admin=noun == "network")
+    if noun == "network":
+        network = cluster.state.networks[REFERENCES.network_id]
+        cluster.write(build_update_op(replace(network, spec=specs.build_network_spec(database))))
+    request = UpdateDatabaseRequest(database=database, runtime=Runtime(image=""))
     with pytest.raises(AlreadyExists, match=f"{noun} prod-.* an operator may have"):
-        cluster.run(lambda context: lifecycle.apply_database(context, database))
+        cluster.run(lambda context: send_update(context.client, request))
 
 
 def test_admin_labels_new_objects_and_keeps_those_of_server() -> None:
     cluster, preview = Cluster(), replace(PROD, instance=replace(INSTANCE, archive_volume=""))
     cluster.add_objects(preview)
-    cluster.add_service(specs.build_server_spec(preview, REFERENCES))
-
-    async def ensure_secrets(context: Context) -> list[Secret]:
-        server = await lifecycle.find_service(context.client, "prod")
-        return [await lifecycle._ensure_secret(context, PROD, name, server) for name in SECRET_IDS]
-
-    assert [*map(definitions.is_from_admin, cluster.run(ensure_secrets))] == [False, True]
+    put_database(cluster, preview, REFERENCES)
+    cluster.run(lambda context: lifecycle.ensure_secrets_and_network(context, PROD))
+    request = UpdateDatabaseRequest(database=PROD, base=preview, runtime=Runtime(image=""))
+    cluster.run(lambda context: send_update(context.client, request))
+    used = cluster.service("prod").spec.task.container.secrets
+    assert [definitions.is_from_admin(cluster.state.secrets[each.secret_id]) for each in used] == [False, True]
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def test_derived_name_reuses_only_trusted_objects(by_admin: bool, number: int, r
 def test_admin_does_not_continue_fork_that_operator_marked() -> None:
     cluster = Cluster()
     cluster.add_objects(CONFINED)
-    cluster.add_service(specs.build_server_spec(replace(CONFINED, unfinished=FORK), REFERENCES))
+    put_database(cluster, replace(CONFINED, unfinished=FORK), REFERENCES)
     with pytest.raises(AlreadyExists, match="database prod already exists"):
         cluster.run(lambda context: restore.fork_database(context, RestoreRequest(source="source", name="prod")))
 
@@ -151,7 +151,7 @@ def test_copy_is_confined_when_source_or_tags_are(source: Database | None) -> No
 def test_ttl_of_operator_is_rejected_outside_stack() -> None:
     cluster, request = Cluster(), RestoreRequest(source="prod", name="copy", ttl_s=60.0)
     cluster.add_objects(CONFINED)
-    cluster.add_service(specs.build_server_spec(replace(CONFINED, engine=Engine.VALKEY), REFERENCES))
+    put_database(cluster, replace(CONFINED, engine=Engine.VALKEY), REFERENCES)
     with pytest.raises(PermissionDenied, match="--ttl outside a stack"):
         cluster.run(lambda context: restore.fork_database(context, request), UserRole.OPERATOR)
 
@@ -159,7 +159,7 @@ def test_ttl_of_operator_is_rejected_outside_stack() -> None:
 def test_removal_by_operator_changes_nothing_when_privileged_service_mounts_archive() -> None:
     cluster = Cluster()
     cluster.add_objects(CONFINED)
-    cluster.add_service(specs.build_server_spec(CONFINED, REFERENCES))
+    put_database(cluster, CONFINED, REFERENCES)
     cluster.run(lambda context: removal.check_removal(context, CONFINED), UserRole.OPERATOR)
     reader = specs.build_archiver_spec(PROD, REFERENCES)
     cluster.add_service(replace(reader, annotations=Annotations(name="reader")))
@@ -172,8 +172,7 @@ def test_removal_by_operator_changes_nothing_when_privileged_service_mounts_arch
 def test_operator_may_remove_every_object_of_confined_database_outside_stack() -> None:
     cluster = Cluster()
     cluster.add_objects(CONFINED, by_admin=True)
-    cluster.add_service(specs.build_server_spec(CONFINED, REFERENCES))
-    cluster.add_service(specs.build_archiver_spec(CONFINED, REFERENCES))
+    put_database(cluster, CONFINED, REFERENCES, has_archiver=True)
     for name in definitions.list_instance_volumes(INSTANCE):
         add_copies(cluster, "n1", key=VolumeKey(engine="", name=name))
     state = cluster.state

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core import specs
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.runtimes.catalog import Lock, choose_lock, read_lock
 from swarmbus.features.databases.workflows import engine_locks, runtimes
@@ -18,8 +17,9 @@ from swarmbus.kit.model.specs import Platform
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.packages.downloads import MIRROR_VARIABLE
 from swarmbus.operations.packages.locks import WHEEL_SOURCE
-from tests.shell.databases.test_database_permissions import PROD, REFERENCES, Cluster
+from tests.shell.databases.test_database_permissions import PROD, Cluster
 from tests.support.fakes.engine_channel import write_channel
+from tests.support.inputs.stored_databases import build_record
 from tests.support.simulated.convergence import a_node
 
 POSTGRES = (Engine.POSTGRES, 18)
@@ -135,9 +135,7 @@ def test_server_gets_locked_runtime_unless_it_has_newer_package(
     cluster: LockedCluster, tag: str, newer: list[str] | None
 ) -> None:
     image = f"127.0.0.1:4250/swarmbus-runtimes/postgres:{tag}@sha256:{'0' * 64}"
-    cluster.add_objects(PROD)
-    cluster.add_service(specs.build_server_spec(PROD, replace(REFERENCES, image=image)))
-    server = cluster.service(PROD.name)
-    found = runtimes.find_update(PROD, server, {})
+    record = build_record(PROD, image)
+    found = runtimes.find_update(record, {})
     assert (found and [each.split()[0] for each in found]) == newer
-    assert cluster.call(lambda context: runtimes.keeps_newer_runtime(context, PROD, server)) == (newer is None)
+    assert cluster.call(lambda context: runtimes.keeps_newer_runtime(context, record)) == (newer is None)

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.services import create_service
-from swarmbus.features.databases.core import attaching, definitions
+from swarmbus.features.databases.core import attaching
 from swarmbus.features.databases.core.rotation import get_password_id
 from swarmbus.features.databases.programs.server.configuration import TaskConfiguration, lock_configuration
 from swarmbus.features.databases.records import Access, Configuration, Role
@@ -102,7 +102,7 @@ def test_rotation_leaves_one_password_and_same_server_after_crash_at_any_write(c
         server = cluster.list_running()[1].id
         outcome = cluster.rotate(at_write, cancels=cancels)
         assert cluster.list_client_passwords() == {cluster.applied.password}
-        assert (cluster.applied.next_password, definitions.read_database(cluster.server).next_password_hash) == ("", "")
+        assert (cluster.applied.next_password, cluster.database.next_password_hash) == ("", "")
         assert cluster.list_running()[1].id == server
         assert (cancels and outcome.has_crashed) or (outcome.error is None and cluster.applied.password != "x")
         if not outcome.has_crashed:
@@ -165,7 +165,7 @@ def test_import_stores_valid_locale(monkeypatch: pytest.MonkeyPatch, locale: str
     cluster = Cluster()
     server = cluster.list_running()[1].id
     cluster.operate(run)
-    assert (definitions.read_database(cluster.server).locale, cluster.list_running()[1].id) == (stored, server)
+    assert (cluster.database.locale, cluster.list_running()[1].id) == (stored, server)
 
 
 @pytest.mark.parametrize(
@@ -203,11 +203,7 @@ def test_setting_is_stored_only_when_server_accepts_it() -> None:
     apply("CET")
     with pytest.raises(FailedPrecondition, match="unknown time zone"):
         apply("Mars")
-    assert (
-        definitions.read_database(cluster.server).settings
-        == cluster.applied.configuration.settings
-        == {"timezone": "CET"}
-    )
+    assert cluster.database.settings == cluster.applied.configuration.settings == {"timezone": "CET"}
     assert cluster.list_running()[1].id == server
 
 

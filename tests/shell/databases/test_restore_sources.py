@@ -6,13 +6,13 @@ import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core import definitions, history
+from swarmbus.features.databases.core import definitions, history, specs
 from swarmbus.features.databases.core.archive_manifest import MANIFEST_FILE, BaseBackup, History, Manifest
 from swarmbus.features.databases.core.remote_copies import CopyTags, RemoteCopy, format_periods_tag, parse_copy_tags
 from swarmbus.features.databases.programs.archive import uploads
@@ -23,6 +23,7 @@ from swarmbus.features.databases.workflows import (
     lifecycle,
     management,
     operations,
+    records,
     remote_backup,
     restore,
     restore_sources,
@@ -31,7 +32,10 @@ from swarmbus.features.databases.workflows.restore_sources import RestoreSource,
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
 from swarmbus.features.volume_backups.records import EXTRA_TAGS
 from swarmbus.features.volume_backups.workflows.repositories import BackupRepository
-from swarmbus.kit.errors import DataLoss, FailedPrecondition
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unimplemented
+from swarmbus.kit.model.objects import Meta, Service
+from swarmbus.operations.context import Context
+from tests.support.inputs.stored_databases import build_labeled_server
 from tests.support.running import run_async
 from tests.unit.databases.test_database_safeguards import Cluster
 
@@ -119,17 +123,20 @@ def test_restore_needs_choice_before_first_term() -> None:
     assert resolve(shop, OLD, at=3e9).origin.archive_volume == SECOND.archive_volume
 
 
-def test_restore_needs_choice_before_promotion_that_no_migration_has_recorded() -> None:
-    with pytest.raises(FailedPrecondition, match="no record"):
-        resolve(replace(SHOP, terms=()), OLD, at=400.5)
+def test_history_before_promotion_is_unknown_when_leader_of_0_5_0_has_not_recorded_it() -> None:
+    cluster = Cluster()
+    references = specs.References(image="", secret_ids={x: x for x in specs.list_secret_files(SHOP)})
+    server = Service(
+        id="s", meta=Meta(updated_at=500.0), spec=build_labeled_server(replace(SHOP, terms=()), references)
+    )
 
+    async def read(context: Context) -> Database:
+        context.client.services.list = AsyncMock(return_value=[server])
+        with patch.object(records, "call_method", side_effect=Unimplemented("unknown method")):
+            return await lifecycle.get_database(context, SHOP.name)
 
-def test_change_keeps_history_unknown_before_promotion_that_no_migration_has_recorded() -> None:
-    cluster, shop = Cluster(), replace(SHOP, terms=())
-    cluster.add(shop)
-    changed = cluster.run(lambda context: lifecycle._with_terms(context, shop, shop, ()))
-    assert history.find_serving_volume(changed.terms, 400.5) == ""
-    assert history.find_serving_volume(changed.terms, 3e9) == SECOND.archive_volume
+    terms = history.read_terms(cluster.run(read))
+    assert [history.find_serving_volume(terms, at) for at in (400.5, 3e9)] == ["", SECOND.archive_volume]
 
 
 def test_remote_restore_downloads_one_base_backup_of_removed_instance(monkeypatch: pytest.MonkeyPatch) -> None:

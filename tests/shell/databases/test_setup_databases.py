@@ -11,10 +11,13 @@ from swarmbus.kit.model.apps.app import App, AttachmentRequest
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack
 from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed, DatabaseSetup
 from swarmbus.releases.workflows.planning.providers import StackState
 from swarmbus.spec.stack.file import StackFile
 from tests.shell.databases.test_database_permissions import CONFINED, Cluster
+from tests.support.inputs.stored_databases import put_database
 
 FILE = StackFile(name="shop", services=())
 STACK = StackState("shop", {}, App())
@@ -27,9 +30,9 @@ def test_operators_preview_gets_confined_database_that_expires() -> None:
         lambda context: app_setup.plan_databases(context, FILE, preview, wanted, ()), UserRole.OPERATOR
     )
     (server,) = (each for each in plan.objects if isinstance(each, ServiceSpec))
-    database = definitions.parse_database(server)
-    assert (database.stack, database.is_preview, database.is_confined) == ("shop", True, True)
-    assert [each.rpartition("/")[2] for each in plan.volumes] == [database.instance.data_volume]
+    assert expires_with_stack(server.annotations.labels, "shop")
+    assert is_confined(server.task)
+    assert [each.rpartition("/")[2] for each in plan.volumes] == definitions.list_mounted_volumes(server)
     assert [(each.name, each.prefix, each.templates) for each in plan.requests] == [
         ("shop_db", "DATABASE", {"DB_HOST": "{host}"})
     ]
@@ -42,7 +45,7 @@ def test_admin_reuses_retained_database_only_if_admin_created_it(by_admin: bool)
     cluster.add_objects(database, by_admin=by_admin)
     secret_ids = {name: SecretId(name) for name in specs.list_secret_files(database)}
     references = specs.References(image="", secret_ids=secret_ids, network_id=NetworkId("shop_db-network"))
-    cluster.add_service(specs.build_server_spec(database, references, None))
+    put_database(cluster, database, references)
     (found,) = cluster.run(lambda context: app_setup.list_databases(context, FILE, STACK))
     assert (found.is_own, found.is_trusted) == (True, by_admin)
 
@@ -58,7 +61,7 @@ def test_setup_knows_which_database_preview_replaces(field: str, is_temporary: b
     cluster.add_objects(database, by_admin=True)
     secret_ids = {name: SecretId(name) for name in specs.list_secret_files(database)}
     references = specs.References(image="", secret_ids=secret_ids, network_id=NetworkId("blog_db-network"))
-    cluster.add_service(specs.build_server_spec(database, references, None))
+    put_database(cluster, database, references)
     requests, preview = (
         App(attachments=(AttachmentRequest(noun="database", name="blog_db", prefix="DATABASE"),)),
         STACK._replace(is_preview=True),

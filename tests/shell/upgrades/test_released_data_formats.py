@@ -21,7 +21,7 @@ from swarmbus.dispatcher.shell.migration import plan_migration
 from swarmbus.features.alerts.records import AlertFormat, decode_alert
 from swarmbus.features.applications.git.follow.records import list_follows
 from swarmbus.features.databases.core.archive_manifest import decode_manifest
-from swarmbus.features.databases.core.definitions import read_database
+from swarmbus.features.databases.core.stored import list_databases
 from swarmbus.features.recovery.core.settings import find_settings, read_master_key
 from swarmbus.features.recovery.kit_file import read_kit
 from swarmbus.kit.model.apps.app import App, Maintenance
@@ -178,7 +178,7 @@ def test_released_state_has_readable_application_database_and_recovery_records(t
     undone = reduce(App.apply, [plan.undo for plan in reversed(plans) if plan.undo], app)
     assert (undone.hosts, undone.maintenance, "COLOR" in undone.environment) == ((), None, False)
 
-    (database,) = filter(None, map(read_database, store.services.values()))
+    (database,) = list_databases(store)
     assert (database.roles.keys(), database.settings) == ({"analyst"}, {"work_mem": "8MB"})
     (manifest,) = directory.glob("worker/volumes/*/archive.json")
     assert decode_manifest(manifest.read_bytes()).backups

@@ -7,13 +7,18 @@ import os
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from swarmbus.agent.drivers.isolation import sandbox
+from swarmbus.client.client import Client
+from swarmbus.features.databases.workflows.records import fetch_records, update_record
 from swarmbus.features.recovery.core.store_service import is_store_service
+from swarmbus.kit.model.ownership import get_owner_id
 from swarmbus.kit.model.specs import Replicated
 from tests.support.hosts import netns, overlay_hosts
 from tests.support.hosts.engine_hosts import EngineHosts
@@ -119,11 +124,12 @@ class DatabaseCluster:
         with self.manager.client() as client:
             up = {node.status().node_id for node in self.swarm.nodes.values() if node.running}
             tasks = client.tasks.list()
-            scaled_down = {
-                client.services.scale(each.id, 0).id
-                for each in client.services.list()
-                if isinstance(each.spec.mode, Replicated) and not is_store_service(each.spec)  # The leader restarts it.
-            }
+            run_async(self._stop_databases())
+            services = [each for each in client.services.list() if isinstance(each.spec.mode, Replicated)]
+            scaled_down = {each.id for each in services if not is_store_service(each.spec)}  # The leader restarts it.
+            for service in services:
+                if service.id in scaled_down and not get_owner_id(service.spec):
+                    client.services.scale(service.id, 0)
 
             def have_tasks_exited() -> bool:
                 live = (each for each in client.tasks.list() if not each.status.state.terminal)
@@ -134,6 +140,13 @@ class DatabaseCluster:
         wait_until(lambda: not any(is_up and x.exists() for x, is_up in spaces.items()), "the namespaces are removed")
         for space in filter(Path.exists, spaces):  # These belong to killed nodes.
             subprocess.run(("ip", "netns", "del", space.name), check=True)
+
+    async def _stop_databases(self) -> None:
+        """Unlike ``db stop``, this also works during an operation."""
+        async with Client(self.manager.control_socket) as client:
+            for record in await fetch_records(client):
+                if not record.spec.is_stopped:
+                    await update_record(client, record.spec.name, partial(replace, is_stopped=True))
 
 
 def missing() -> str:

@@ -47,6 +47,7 @@ from swarmbus.kit.model.status.status_text import NO_DISK_SPACE_MESSAGE
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
+from swarmbus.migrations.steps import STEPS
 from tests.support.fakes.clock_and_ids import SeededIds
 
 _replace = msgspec.structs.replace
@@ -95,7 +96,7 @@ class MemorySwarm(SimulatedSwarm):
         self.on_events: list[Callable[[list[ObjectChangeEvent]], None]] = []
         self.full: frozenset[str] = frozenset()
         """Nodes that reject tasks because they lack disk space."""
-        cluster = Cluster(id=ClusterId("cluster"))
+        cluster = Cluster(id=ClusterId("cluster"), migrated=len(STEPS))
         spec = _replace(
             cluster.spec, orchestration=_replace(cluster.spec.orchestration, task_history_retention_limit=history)
         )

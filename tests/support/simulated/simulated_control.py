@@ -20,6 +20,7 @@ from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.watches import WatchStreams
+from swarmbus.features.databases.handlers import register_handlers
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
@@ -138,6 +139,7 @@ def methods_of(
     swarm.on_events.append(publish_changes)
     requests = RequestProcessor(table, runtime, store, swarm.state, reads, _Leader(swarm, raft))
     ControlApi(requests, watches).serve()
+    register_handlers(requests)
     requests.list(
         TASK_REPORTS, lambda request: [TaskReportsReply()] if reports is None else reports.query(request, swarm.now)
     )

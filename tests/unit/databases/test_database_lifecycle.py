@@ -1,4 +1,4 @@
-"""Tests a database's specs, its untrusted definition, and the leader's rules for it, in virtual time."""
+"""Tests a database's specs, its untrusted labels from version 0.5.0, and the leader's rules for it, in virtual time."""
 
 from __future__ import annotations
 
@@ -10,35 +10,43 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.label_permissions import LabeledObjectType
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
-from swarmbus.dispatcher.core.control.services import create_service, update_service
+from swarmbus.dispatcher.core.control.quotas import check_write_within_quota
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.dispatcher.core.local_volumes.requests import list_with_backups
 from swarmbus.dispatcher.core.permissions.reserved_labels import get_label_denial_reason, service_label_denial
-from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core import definitions, label_records, specs, stored
+from swarmbus.features.databases.core.admission import DatabaseUpdate
+from swarmbus.features.databases.messages import UpdateDatabaseRequest
+from swarmbus.features.databases.objects import DEFINITION_LABEL
 from swarmbus.features.databases.records import (
-    DEFINITION_LABEL,
     ORIGIN_LABEL,
     ArchiveOrigin,
     Database,
+    DatabaseRecord,
     EmptyOrigin,
     Engine,
     Instance,
     Origin,
     RemoteBackup,
+    Runtime,
+    Status,
 )
 from swarmbus.features.databases.workflows.management import Settings, parse_engine
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.messages.control import CreateServiceRequest, Filters, UpdateServiceRequest
+from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import NodeStatus, Secret, Service, Task
+from swarmbus.kit.model.ownership import OWNER_LABEL
 from swarmbus.kit.model.parsing import port as parse_port
-from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.security.users import User, UserRole
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.specs import Annotations, EndpointSpec, SecretSpec, ServiceSpec
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import create
+from tests.support.inputs.stored_databases import build_labeled_server
 from tests.support.simulated.convergence import MemorySwarm, a_node
 
 INSTANCE = definitions.build_instance("shop_db", Engine.POSTGRES, 18, "0a0a")
@@ -52,12 +60,20 @@ def as_service(spec: ServiceSpec) -> Service:
     return Service(id=ServiceId("s"), spec=spec)
 
 
+def read_database(server: Service) -> Database | None:
+    return next((each.database for each in stored.list_saved([server])), None)
+
+
+def read_origin(spec: ServiceSpec) -> Origin | None:
+    return label_records.import_record(spec, None).status.origin
+
+
 # -- definitions
 
 
 @pytest.mark.parametrize("database", [DATABASE, replace(DATABASE, is_stopped=True, remote_backup=REMOTE)])
 def test_server_spec_has_its_definition(database: Database) -> None:
-    assert definitions.read_database(as_service(specs.build_server_spec(database, REFERENCES))) == database
+    assert read_database(as_service(build_labeled_server(database, REFERENCES))) == database
 
 
 def with_definition(spec: ServiceSpec, text: str) -> ServiceSpec:
@@ -84,12 +100,12 @@ CONFINED = replace(DATABASE, is_confined=True)
 )
 def test_definition_is_rejected_when_it_differs_from_spec(changes: dict[str, object]) -> None:
     edited = msgspec.json.encode(replace(CONFINED, **changes)).decode()
-    spec = with_definition(specs.build_server_spec(CONFINED, REFERENCES), edited)
-    assert definitions.read_database(as_service(spec)) is None
+    spec = with_definition(build_labeled_server(CONFINED, REFERENCES), edited)
+    assert read_database(as_service(spec)) is None
 
 
 NETWORKED = replace(CONFINED, has_network=True, declared_as="db")
-NETWORKED_SPEC = specs.build_server_spec(NETWORKED, replace(REFERENCES, network_id=NetworkId("n")))
+NETWORKED_SPEC = build_labeled_server(NETWORKED, replace(REFERENCES, network_id=NetworkId("n")))
 
 
 @pytest.mark.parametrize(
@@ -108,25 +124,25 @@ NETWORKED_SPEC = specs.build_server_spec(NETWORKED, replace(REFERENCES, network_
 def test_definition_needs_plain_syntax_and_network_of_spec(changes: dict[str, object], is_valid: bool) -> None:
     edited = replace(NETWORKED, **changes)
     spec = with_definition(NETWORKED_SPEC, msgspec.json.encode(edited).decode())
-    assert definitions.read_database(as_service(spec)) == (edited if is_valid else None)
+    assert read_database(as_service(spec)) == (edited if is_valid else None)
 
 
 @pytest.mark.parametrize("options", ["protocol=udp", "host=shop.example"])
 def test_definition_is_rejected_when_spec_has_only_part_of_port(options: str) -> None:
     ports = (parse_port(f"target=5432,published={DATABASE.port},{options}", "--publish"),)
-    assert definitions.read_database(as_service(replace(NETWORKED_SPEC, endpoint=EndpointSpec(ports=ports)))) is None
+    assert read_database(as_service(replace(NETWORKED_SPEC, endpoint=EndpointSpec(ports=ports)))) is None
 
 
-def test_mount_with_subpath_counts_neither_as_data_nor_as_origin() -> None:
-    spec = specs.build_server_spec(CONFINED, REFERENCES, ArchiveOrigin(archive_volume="shop_old-0c0c_archive"))
+def test_mount_with_subpath_does_not_count_as_data() -> None:
+    spec = build_labeled_server(CONFINED, REFERENCES, ArchiveOrigin(archive_volume="shop_old-0c0c_archive"))
     mounts = tuple(replace(each, subpath="part") for each in spec.task.container.mounts)
     spec = replace(spec, task=replace(spec.task, container=replace(spec.task.container, mounts=mounts)))
-    assert definitions.read_database(as_service(spec)) is definitions.read_origin(spec) is None
+    assert read_database(as_service(spec)) is None
 
 
 def test_definition_cannot_claim_ordinary_volume_as_archive() -> None:
     database = replace(CONFINED, instance=replace(INSTANCE, data_volume="mail_data", archive_volume="mail_archive"))
-    assert definitions.read_database(as_service(specs.build_server_spec(database, REFERENCES))) is None
+    assert read_database(as_service(build_labeled_server(database, REFERENCES))) is None
 
 
 def test_database_can_keep_extension_that_release_lacks() -> None:
@@ -142,33 +158,33 @@ def test_only_admins_can_set_admin_label(target: LabeledObjectType) -> None:
 
 @pytest.mark.parametrize("text", ["", "{}", "[" * 100_000, '{"name": 1}'], ids=len)
 def test_malformed_definition_is_not_database(text: str) -> None:
-    spec = with_definition(specs.build_server_spec(DATABASE, REFERENCES), text)
-    assert definitions.read_database(as_service(spec)) is None
+    spec = with_definition(build_labeled_server(DATABASE, REFERENCES), text)
+    assert read_database(as_service(spec)) is None
 
 
 def test_only_admins_can_set_remote_backup() -> None:
-    plain = specs.build_server_spec(CONFINED, REFERENCES, EmptyOrigin())
-    copied = specs.build_server_spec(replace(CONFINED, remote_backup=REMOTE), REFERENCES)
+    plain = build_labeled_server(CONFINED, REFERENCES, EmptyOrigin())
+    copied = build_labeled_server(replace(CONFINED, remote_backup=REMOTE), REFERENCES)
     assert service_label_denial(plain, None) == service_label_denial(copied, copied) == ""
     assert "cannot set" in service_label_denial(copied, plain)
     assert "cannot remove" in service_label_denial(plain, copied)
     edited = with_definition(plain, msgspec.json.encode(replace(CONFINED, remote_backup=REMOTE)).decode())
-    assert definitions.read_database(as_service(edited)) == CONFINED
+    assert read_database(as_service(edited)) == CONFINED
 
 
 def test_viewer_reads_definition_without_backup_destination() -> None:
-    server = as_service(specs.build_server_spec(replace(DATABASE, remote_backup=REMOTE), REFERENCES))
+    server = as_service(build_labeled_server(replace(DATABASE, remote_backup=REMOTE), REFERENCES))
     seen = redact_for_role(UserRole.VIEWER, server)
     assert "storage.example" not in repr(seen)
-    assert definitions.read_database(seen) == replace(DATABASE, remote_backup=RemoteBackup(to="a remote destination"))
+    assert read_database(seen) == replace(DATABASE, remote_backup=RemoteBackup(to="a remote destination"))
 
 
 def test_origin_is_ignored_when_server_does_not_mount_its_volume() -> None:
     origin = ArchiveOrigin(archive_volume="shop_old-0c0c_archive")
-    spec = specs.build_server_spec(CONFINED, REFERENCES, origin)
-    assert definitions.read_origin(spec) == origin
+    spec = build_labeled_server(CONFINED, REFERENCES, origin)
+    assert read_origin(spec) == origin
     assert [each.read_only for each in spec.task.container.mounts] == [False, True]
-    assert definitions.read_origin(replace(spec, task=specs.build_server_spec(CONFINED, REFERENCES).task)) is None
+    assert read_origin(replace(spec, task=build_labeled_server(CONFINED, REFERENCES).task)) is None
 
 
 def test_volumes_lack_prefix_of_stack_with_name_of_database() -> None:
@@ -226,7 +242,8 @@ class Cluster(MemorySwarm):
             engine = replace(description.engine, plugins=(NodeCapability.RUNTIMES,))
             self.add_node(name, description=replace(description, engine=engine))
         for name, secret_id in SECRET_IDS.items():
-            self.write(create(Secret(id=secret_id, spec=SecretSpec(annotations=Annotations(name=name), data=b"x"))))
+            annotations = specs.with_admin_label(specs.build_annotations(DATABASE, name))
+            self.write(create(Secret(id=secret_id, spec=SecretSpec(annotations=annotations, data=b"x"))))
 
     @property
     def server(self) -> Service:
@@ -234,20 +251,21 @@ class Cluster(MemorySwarm):
         assert found is not None
         return found
 
-    def store(self, spec: ServiceSpec) -> None:
-        old = self.state.find_service_by_name(spec.annotations.name)
-        if old is None:
-            result = create_service(
-                self.state, CreateServiceRequest(spec=spec), ServiceId(spec.annotations.name), self.now
-            )
-        else:
-            request = UpdateServiceRequest(service_id=old.id, version=old.meta.version, spec=spec)
-            result = update_service(self.state, request, self.now)
-        self.write(*result.ops)
+    @property
+    def record(self) -> DatabaseRecord:
+        return stored.read_record(self.state, self.server)
+
+    def request(self, database: Database, user: User | None = None, **fields: object) -> None:
+        base = stored.read_database(self.state, self.state.find_service_by_name(database.name))
+        request = UpdateDatabaseRequest(**{"database": database, "base": base, **fields})
+        result = DatabaseUpdate(self.state, request, user, self.now).plan(self.ids.new("a"), self.ids.new("b"), None)
+        check_write_within_quota(self.state, result, user)
+        if result.ops:
+            assert self.write(*result.ops).conflict is None
         self.settle()
 
-    def store_server(self, origin: Origin | None, database: Database = DATABASE, node: str | None = "n1") -> None:
-        self.store(specs.build_server_spec(database, REFERENCES, origin, node_id=(node and NodeId(node)) or None))
+    def store_server(self, origin: Origin | None, database: Database = DATABASE) -> None:
+        self.request(database, runtime=Runtime(image=""), origin=origin, server_node_id=NodeId("n1"))
 
     def list_tasks(self, is_wanted: Callable[[Task], bool]) -> list[Task]:
         return [each for each in self.state.tasks_of_service(self.server.id).values() if is_wanted(each)]
@@ -256,6 +274,10 @@ class Cluster(MemorySwarm):
         template = self.state.spec(task.service_id, task.spec_version)
         assert template is not None
         return ORIGIN_LABEL in template.annotations.labels
+
+
+def build_settled_spec(server: Service) -> ServiceSpec:
+    return add_labels(specs.build_server_spec(DATABASE, REFERENCES), {OWNER_LABEL: stored.get_record_id(server.id)})
 
 
 def is_running(task: Task) -> bool:
@@ -267,7 +289,7 @@ def test_replacement_task_has_no_origin_after_server_has_run() -> None:
     cluster.store_server(EmptyOrigin())
     (first,) = cluster.list_tasks(lambda _: True)
     assert (is_running(first), first.node_id, cluster.has_origin(first)) == (True, "n1", True)
-    assert cluster.server.spec == specs.build_server_spec(DATABASE, REFERENCES)
+    assert cluster.server.spec == build_settled_spec(cluster.server)
     failure = StatusUpdate(task_id=first.id, status=replace(first.status, state=TaskState.FAILED))
     cluster.report_task_statuses(NodeId("n1"), [failure])
     cluster.settle()
@@ -281,12 +303,12 @@ def test_origin_remains_while_server_fails_to_start() -> None:
     cluster.behavior = lambda _: TaskState.FAILED
     cluster.store_server(EmptyOrigin())
     cluster.advance_time(10)
-    assert definitions.read_origin(cluster.server.spec) == EmptyOrigin()
+    assert specs.ORIGIN.read(cluster.server.spec) == EmptyOrigin()
     cluster.behavior = lambda _: None
     cluster.become_leader()
     cluster.advance_time(60)
     assert cluster.list_tasks(is_running)
-    assert definitions.read_origin(cluster.server.spec) is None
+    assert specs.ORIGIN.read(cluster.server.spec) is None
 
 
 def test_previous_spec_loses_origin_too() -> None:
@@ -298,27 +320,30 @@ def test_previous_spec_loses_origin_too() -> None:
     cluster.advance_time(120)
     server = cluster.server
     assert server.previous_spec is not None
-    assert definitions.read_origin(server.spec) is definitions.read_origin(server.previous_spec) is None
+    assert specs.ORIGIN.read(server.spec) is specs.ORIGIN.read(server.previous_spec) is None
 
 
 def test_task_of_replaced_instance_does_not_remove_origin() -> None:
     cluster = Cluster()
     cluster.store_server(EmptyOrigin())
     cluster.responsive_nodes.clear()
+    cluster.request(replace(DATABASE, is_stopped=True))
     other = replace(DATABASE, instance=definitions.build_instance("shop_db", Engine.POSTGRES, 18, "0b0b"))
     cluster.store_server(EmptyOrigin(), other)
     assert cluster.list_tasks(is_running)
-    assert definitions.read_origin(cluster.server.spec) == EmptyOrigin()
+    assert cluster.record.status.origin == specs.ORIGIN.read(cluster.server.spec) == EmptyOrigin()
 
 
 def test_cluster_restore_drops_origin_and_first_node() -> None:
     cluster, fresh = Cluster(), MemorySwarm(1)
     cluster.responsive_nodes.clear()
     cluster.store_server(EmptyOrigin())
-    assert definitions.read_origin(cluster.server.spec) is not None
+    assert specs.ORIGIN.read(cluster.server.spec) is not None
     for part in split_into_batches(objects_to_back_up(cluster.state, cluster.state.take_snapshot())):
         fresh.write(*plan_backup_restore(fresh.state, part, at=cluster.now, has_local_volumes=True)[0].ops)
-    assert fresh.state.services[cluster.server.id].spec == specs.build_server_spec(DATABASE, REFERENCES)
+    assert fresh.state.services[cluster.server.id].spec == build_settled_spec(cluster.server)
+    fresh.settle()
+    assert stored.read_record(fresh.state, fresh.service(DATABASE.name)).status == Status()
 
 
 @pytest.mark.parametrize(
@@ -327,7 +352,6 @@ def test_cluster_restore_drops_origin_and_first_node() -> None:
 def test_lost_node_has_database_remedy(node: str, remedy: str) -> None:
     cluster = Cluster()
     cluster.store_server(EmptyOrigin())
-    cluster.store(specs.build_archiver_spec(DATABASE, REFERENCES, avoided_node_id=NodeId("n1")))
     listed = {x.volume.name: (x.volume.node_id, x.backed_up_by) for x in list_with_backups(cluster.state, Filters())}
     assert listed == {INSTANCE.data_volume: ("n1", "shop_db-archiver"), INSTANCE.archive_volume: ("n2", "")}
     assert not any(each.spec.task.placement.constraints for each in cluster.state.services.values())

@@ -41,10 +41,10 @@ from swarmbus.kit.messages.control import CallerInfo, RemoveNodeRequest
 from swarmbus.kit.messages.store import Member, RaftStatus
 from swarmbus.kit.messages.task_reports import StatusResult
 from swarmbus.kit.messages.volumes import RemoveLocalVolumeRequest
-from swarmbus.kit.model.ids import NodeId, SecretId
+from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId
 from swarmbus.kit.model.networking.sites import SITE_LABEL
-from swarmbus.kit.model.objects import Secret, Service, Task
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, DriverConfig, Mount, NodeSpec, SecretSpec, TaskSpec
+from swarmbus.kit.model.objects import Network, Secret, Service, Task
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, Mount, NodeSpec, SecretSpec, TaskSpec
 from swarmbus.kit.model.states import Availability, MountType, NodeState, Reachability, Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue
@@ -53,6 +53,7 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.task_reports import StatusReport, StatusWarning
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
+from tests.support.inputs.stored_databases import put_database
 from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.support.simulated.simulated_control import SwarmTime, client_of
@@ -73,6 +74,8 @@ CONFINED = replace(DATABASE, is_confined=True, has_network=True, member_ports=()
 VOLUMES = dict(enumerate(definitions.list_member_volumes(INSTANCE), 1))
 RAFT = RaftStatus(node_id=NodeId("n1"), state="leader", term=1, commit_index=1, applied_index=1, version=1, leader=None)
 LONG_S = 3 * REPLACE_AFTER_S
+
+REFERENCES = specs.References(image="", secret_ids={name: SecretId(name) for name in specs.list_secret_files(DATABASE)})
 
 
 class Cluster(MemorySwarm):
@@ -103,10 +106,13 @@ class Cluster(MemorySwarm):
         for name, secret_id in ids.items():
             spec = SecretSpec(annotations=specs.build_annotations(database, name), data=b"x")
             self.write(create(Secret(id=secret_id, spec=spec)))
-        network = self.create_network("network", driver=DriverConfig(name="overlay")) if database.has_network else None
+        network = (
+            Network(id=NetworkId("network"), spec=specs.build_network_spec(database)) if database.has_network else None
+        )
+        if network is not None:
+            self.write(create(network))
         references = specs.References(image=image, secret_ids=ids, network_id=network.id if network else None)
-        self.create_service(specs.build_server_spec(database, references))
-        self.create_service(specs.build_archiver_spec(database, references))
+        put_database(self, database, references, has_archiver=True)
         self.advance_time(1)
         if database.instance.generation:
             self.elect(2)
@@ -385,8 +391,7 @@ def test_unfinished_conversion_is_issue(database: Database) -> None:
 def test_conversion_that_left_database_stopped_is_severe() -> None:
     cluster = Cluster()
     stopped = replace(DATABASE, is_highly_available=False, is_stopped=True, is_stopped_to_convert=True)
-    references = specs.References(image="", secret_ids={x: SecretId(x) for x in specs.list_secret_files(stopped)})
-    cluster.update_service(NAME, specs.build_server_spec(stopped, references))
+    put_database(cluster, stopped, REFERENCES)
     cluster.advance_time(UNFINISHED_S)
     (issue,) = cluster.list_issues().values()
     assert (issue.severity, issue.remedy) == (BAD, f"run `swarmctl db update {NAME}`")
@@ -515,7 +520,7 @@ def keep_standby_from_starting(cluster: Cluster) -> None:
         lambda cluster: cluster.elect(1),
         lambda cluster: cluster.lose_node(cluster.node_of(3)),
         lambda cluster: cluster.set_node_state(cluster.node_of(2), NodeState.UNKNOWN),
-        lambda cluster: cluster.scale(NAME, 0),
+        lambda cluster: put_database(cluster, replace(DATABASE, is_stopped=True), REFERENCES),
         keep_standby_from_starting,
         mount_in_other_service,
     ],

@@ -13,7 +13,7 @@ from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.health.listing import list_object_issues
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.features.databases.cli.output import describe_new_database
-from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core import definitions, specs, stored
 from swarmbus.features.databases.core.issues import UNFINISHED_S, suggest_runtime_upload
 from swarmbus.features.databases.records import (
     Database,
@@ -22,6 +22,7 @@ from swarmbus.features.databases.records import (
     Operation,
     Origin,
     RemoteBackup,
+    Runtime,
     Unfinished,
 )
 from swarmbus.features.databases.runtimes.catalog import read_lock
@@ -41,6 +42,7 @@ from swarmbus.kit.model.storage.local_volumes import HeldVolume, get_volume_key
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
+from tests.support.inputs.stored_databases import put_database
 from tests.support.running import run_async
 from tests.support.simulated.convergence import MemorySwarm, a_node
 from tests.support.simulated.simulated_control import client_of
@@ -74,7 +76,7 @@ class Cluster(MemorySwarm):
             else None
         )
         references = specs.References(image=image, secret_ids=ids, network_id=network_id)
-        self.create_service(specs.build_server_spec(database, references, origin))
+        put_database(self, database, references, origin)
         self.settle()
 
     def run[ResultT](self, step: Callable[[Context], Awaitable[ResultT]]) -> ResultT:
@@ -117,7 +119,7 @@ def test_write_keeps_setting_that_another_command_has_changed() -> None:
     apply(replace(DATABASE, is_public=True))
     with pytest.raises(Conflict):
         apply(replace(DATABASE, memory_bytes=2 << 30))
-    assert definitions.read_database(cluster.service(DATABASE.name)) == replace(
+    assert stored.read_database(cluster.state, cluster.service(DATABASE.name)) == replace(
         DATABASE, memory_bytes=1 << 30, is_public=True
     )
 
@@ -130,7 +132,7 @@ def test_changed_setting_replaces_runtime_only_for_newer_engine(
 ) -> None:
     cluster, version = Cluster(), older or read_lock(Engine.VALKEY, 9)["x86_64"].version
     old, new = (f"127.0.0.1:4250/swarmbus-runtimes/valkey:{version}@sha256:{digit * 64}" for digit in "01")
-    monkeypatch.setattr(lifecycle, "ensure_database_image", AsyncMock(return_value=(new, ())))
+    monkeypatch.setattr(lifecycle, "ensure_database_runtime", AsyncMock(return_value=Runtime(image=new)))
     monkeypatch.setattr(runtimes, "_upload_runtimes", AsyncMock(return_value=new))
     monkeypatch.setattr(remote_backup, "apply_backups", AsyncMock())
     cluster.add(DATABASE, image=old)
@@ -144,13 +146,13 @@ def test_wait_for_new_primary_ends_early_only_if_first_member_fails(
 ) -> None:
     cluster, single = Cluster(), define("shop_db", 30500, Engine.POSTGRES)
     cluster.lose_node("n1")  # No member starts, so the origin remains.
-    cluster.add(single, EmptyOrigin())
-    cluster.scale(single.name, 3)
-    cluster.settle()
+    members = replace(
+        single, instance=replace(single.instance, generation="1b1b"), member_ports=tuple(range(30501, 30507))
+    )
+    cluster.add(members, EmptyOrigin())
     (task,) = cluster.tasks(single.name, where=lambda each: each.slot == slot)
     cluster.write(build_update_op(replace(task, attempt=3)))
     monkeypatch.setattr(lifecycle, "wait_for_service", AsyncMock(side_effect=FailedPrecondition("a task exited")))
-    members = replace(single, instance=replace(single.instance, generation="1b1b"))
     limit_s = lifecycle.FAILOVER_WAIT_S / 2 if outcome is FailedPrecondition else 0.5
     with pytest.raises(outcome):
         cluster.run(lambda context: asyncio.wait_for(lifecycle.wait_until_ready(context, members), limit_s))

@@ -11,19 +11,20 @@ from msgspec.structs import replace
 from swarmbus.features.databases.core import specs
 from swarmbus.features.databases.core.attaching import describe_invalid_host
 from swarmbus.features.databases.core.concurrent_changes import merge_settings
-from swarmbus.features.databases.core.definitions import parse_database
-from swarmbus.features.databases.records import DEFINITION_LABEL, Database
+from swarmbus.features.databases.objects import DEFINITION_LABEL
+from swarmbus.features.databases.records import Database
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.overlay.core.dns_records import ClusterDnsRecords, may_be_cluster_name
+from tests.support.inputs.stored_databases import build_labeled_server, parse_labeled_server
 from tests.unit.databases.test_database_attachments import DB, a_database, parse
 from tests.unit.overlay.test_overlay_names import BACK, FRONT, NETWORKS, service
 
 
 def build_server(database: Database) -> ServiceSpec:
     secrets = {name: SecretId(name) for name in specs.list_secret_files(database)}
-    return specs.build_server_spec(database, specs.References(image="", secret_ids=secrets, network_id=NetworkId("n")))
+    return build_labeled_server(database, specs.References(image="", secret_ids=secrets, network_id=NetworkId("n")))
 
 
 @pytest.mark.parametrize(
@@ -31,7 +32,7 @@ def build_server(database: Database) -> ServiceSpec:
 )
 def test_host_of_invalid_name_is_valid_alias_of_server(name: str) -> None:
     server = build_server(a_database(name))
-    host = specs.build_attachment(parse_database(server), "", is_on_network=True).variables["PGHOST"]
+    host = specs.build_attachment(parse_labeled_server(server), "", is_on_network=True).variables["PGHOST"]
     assert re.fullmatch(r"([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.)+internal", host)
     assert server.task.networks[0].aliases == (host,)
     assert may_be_cluster_name(tuple(host.split(".")), ())
@@ -39,7 +40,7 @@ def test_host_of_invalid_name_is_valid_alias_of_server(name: str) -> None:
 
 def test_valid_name_is_its_own_host() -> None:
     server = build_server(a_database("Blog-db"))
-    assert specs.get_address(parse_database(server), is_on_network=True) == ("Blog-db", 5432)
+    assert specs.get_address(parse_labeled_server(server), is_on_network=True) == ("Blog-db", 5432)
     assert not server.task.networks[0].aliases
 
 
@@ -51,7 +52,7 @@ def test_similar_names_have_different_hosts() -> None:
 def test_server_without_alias_keeps_its_spec_and_url() -> None:
     new = build_server(DB)
     stored = replace(new, task=replace(new.task, networks=(replace(new.task.networks[0], aliases=("db",)),)))
-    old = parse_database(stored)
+    old = parse_labeled_server(stored)
     assert build_server(old) == stored
     assert "host_name" not in stored.annotations.labels[DEFINITION_LABEL]
     assert specs.get_address(old, is_on_network=True) == ("shop_db", 5432)

@@ -8,10 +8,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core import definitions, label_records, specs
 from swarmbus.features.databases.core.member_config import MemberIdentity, build_patroni_config
 from swarmbus.features.databases.core.placement import check_high_availability
-from swarmbus.features.databases.records import DEFINITION_LABEL, Database, EmptyOrigin, Engine
+from swarmbus.features.databases.objects import DEFINITION_LABEL
+from swarmbus.features.databases.records import Database, EmptyOrigin, Engine
 from swarmbus.features.databases.task_contract import ARCHIVER_PASSWORD_FILE, SETTINGS_VARIABLE, ServerSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
@@ -23,6 +24,7 @@ from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import Availability, FailureAction, Role
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from tests.support.inputs.stored_databases import build_labeled_server, parse_labeled_server
 from tests.support.simulated.convergence import a_node
 
 INSTANCE = replace(definitions.build_instance("shop_db", Engine.POSTGRES, 18, "0a0a"), generation="1b1b")
@@ -47,7 +49,7 @@ def build_references(database: Database) -> specs.References:
 
 
 def build_spec(database: Database) -> ServiceSpec:
-    return specs.build_server_spec(database, build_references(database), EmptyOrigin())
+    return build_labeled_server(database, build_references(database), EmptyOrigin())
 
 
 def read_settings(spec: ServiceSpec) -> ServerSettings:
@@ -58,7 +60,7 @@ def read_settings(spec: ServiceSpec) -> ServerSettings:
 @pytest.mark.parametrize("database", [ROOTLESS, CONFINED, replace(CONFINED, is_stopped=True)])
 def test_member_spec_has_its_definition(database: Database) -> None:
     spec = build_spec(database)
-    assert definitions.parse_database(spec) == database
+    assert parse_labeled_server(spec) == database
     assert spec.mode == Replicated(replicas=0 if database.is_stopped else 3)
     assert (spec.update.parallelism, spec.update.failure_action) == (1, FailureAction.PAUSE)
     assert spec.task.placement.max_replicas == 1
@@ -135,8 +137,8 @@ def test_archiver_of_single_server_waits_only_while_volume_is_filled() -> None:
 def test_member_definition_is_rejected_when_it_differs_from_spec(changes: dict[str, object]) -> None:
     spec = build_spec(ROOTLESS)
     labels = {**spec.annotations.labels, DEFINITION_LABEL: msgspec.json.encode(replace(ROOTLESS, **changes)).decode()}
-    with pytest.raises(definitions.InvalidDefinition):
-        definitions.parse_database(replace(spec, annotations=replace(spec.annotations, labels=labels)))
+    with pytest.raises(label_records.InvalidDefinition):
+        parse_labeled_server(replace(spec, annotations=replace(spec.annotations, labels=labels)))
 
 
 def build_node(name: str, role: Role = Role.MANAGER) -> Node:

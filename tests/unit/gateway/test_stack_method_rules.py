@@ -56,6 +56,7 @@ def test_every_write_to_existing_object_resolves_its_name_within_stack_scope() -
     creations = {f"control.create_{noun}" for noun in ("service", "secret", "config", "network")}
     sign_ins = {"control.create_sign_in_link", "control.redeem_sign_in_link", "control.revoke_user_sessions"}
     stored = {"control.start_release", "control.start_operation", "control.cancel_operation"}  # The leader checks them.
+    stored.add("databases.update")
     assert free == {*creations, *sign_ins, *stored}  # Sessions belong to users, not to stacks.
 
 

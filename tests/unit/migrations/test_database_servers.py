@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.dispatcher.shell.migration import plan_migration
 from swarmbus.features.databases.core import definitions, history, specs
-from swarmbus.features.databases.records import DEFINITION_LABEL, Database, Engine, Instance, Term
+from swarmbus.features.databases.objects import DEFINITION_LABEL
+from swarmbus.features.databases.records import Database, Engine, Instance, Term
 from swarmbus.features.databases.task_contract import CONFIGURATION_VARIABLE
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
 from swarmbus.kit.model.ids import ServiceId
@@ -20,6 +21,7 @@ from swarmbus.kit.state.tables import Table, decode_object, encode_object
 from swarmbus.kit.state.transaction import Transaction, create
 from swarmbus.migrations.steps import upgrade_object, upgrade_objects
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
+from tests.support.inputs.stored_databases import build_labeled_server, parse_labeled_server
 
 
 def build_instance(name: str, version: int = 18) -> Instance:
@@ -32,7 +34,7 @@ RETIRED = replace(SHOP, name="shop-old", instance=build_instance("rescued"), por
 
 def build_server(database: Database, created_at: float = 100.0) -> Service:
     references = specs.References(image="postgres", secret_ids={x: x for x in specs.list_secret_files(database)})
-    spec = specs.build_server_spec(database, references)
+    spec = build_labeled_server(database, references)
     container = replace(spec.task.container, secrets=())
     spec = replace(spec, task=replace(spec.task, container=container))
     return Service(id=ServiceId(database.name), meta=Meta(created_at=created_at, updated_at=500.0), spec=spec)
@@ -46,7 +48,7 @@ def without_configuration(server: Service) -> Service:
 
 
 def read_terms(server: Service) -> tuple[Term, ...]:
-    return history.read_terms(definitions.parse_database(server.spec))
+    return history.read_terms(parse_labeled_server(server.spec))
 
 
 def test_server_gets_spec_of_new_database_without_restart() -> None:

@@ -21,6 +21,8 @@ class RequestResult(Value, frozen=True, kw_only=True):
 
     ops: tuple[Op, ...] = ()
     obj: Object | None = None
+    others: tuple[Object, ...] = ()
+    """Further written objects of the same stack, which count toward its quota together with ``obj``."""
 
 
 def build_idempotent_create(existing: Object | None, obj: Object) -> RequestResult:

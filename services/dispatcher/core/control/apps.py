@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.results import RequestResult
-from swarmbus.dispatcher.core.control.quotas import check_object_within_quota
+from swarmbus.dispatcher.core.control.quotas import check_objects_within_quota
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument
 from swarmbus.kit.messages.apps import AppList, UpdateAppRequest
@@ -69,7 +69,7 @@ def update_app(state: StoreState, request: UpdateAppRequest, operator: User | No
     ops = [build_remove_op(config) for config in app_records.list_configs(state.configs.values(), name)]
     if new.entries:
         if not old.entries:
-            check_object_within_quota(state, None, record)
+            check_objects_within_quota(state, [(None, record)])
         ops += (*_declare_kind(state), _write_record(state, record))
     elif existing is not None:
         ops.append(build_remove_op(existing))

@@ -103,7 +103,7 @@ def _check_writable(spec: ResourceSpec) -> None:
     """Reject a user's write to an application or an operation, or to a stored lease, which could give the lease a second holder."""
     for owner in list_owner_types():
         if spec.kind.lower() == owner.kind:
-            raise FailedPrecondition(f"only the leader can change {owner.noun}", hint=owner.hint)
+            raise FailedPrecondition(f"only the leader can change {owner.noun}: {owner.hint}")
     if spec.kind.lower() == APPS_KIND:
         raise FailedPrecondition("only the leader can change an application: use `swarmctl env` or `swarmctl app`")
     if spec.kind.lower() == OPERATIONS_KIND:

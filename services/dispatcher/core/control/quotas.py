@@ -151,9 +151,9 @@ def check_write_within_quota(state: StoreState, result: RequestResult, user: Use
     if user is not None:
         _limit_stopping_tasks(state, result)
     if isinstance(result.obj, Counted) and _writes_counted_object(state, result):
-        old = state.get(TABLE_OF[type(result.obj)], result.obj.id)
-        assert isinstance(old, Counted | None)
-        check_object_within_quota(state, old, result.obj, state.templates.values())
+        written = ((state.get(TABLE_OF[type(new)], new.id), new) for new in (result.obj, *result.others))
+        pairs = [(old, new) for old, new in written if isinstance(old, Counted | None) and isinstance(new, Counted)]
+        check_objects_within_quota(state, pairs, state.templates.values())
 
 
 def _limit_stopping_tasks(state: StoreState, result: RequestResult) -> None:
@@ -179,18 +179,24 @@ def _limit_stopping_tasks(state: StoreState, result: RequestResult) -> None:
             )
 
 
-def check_object_within_quota(
-    view: StoreView, old: Counted | None, new: Counted, templates: Iterable[SpecVersion] = ()
+def check_objects_within_quota(
+    view: StoreView, pairs: Sequence[tuple[Counted | None, Counted]], templates: Iterable[SpecVersion] = ()
 ) -> None:
-    """Raise FailedPrecondition if storing an object exceeds a quota. The stopping tasks of ``templates`` count too."""
-    meter = QuotaUsageMeter(view, templates)
+    """Raise FailedPrecondition if storing objects of one stack exceeds a quota. Each is paired with its old version.
+
+    The stopping tasks of ``templates`` count too.
+    """
+    meter, (stored, first) = QuotaUsageMeter(view, templates), pairs[0]
     excess: list[str] = []
-    for quota in _find_stack_quotas(view, get_stack_name(new)):
-        before = old if old is not None and matches_any_stack(get_stack_name(old), (quota.stack,)) else None
-        if isinstance(new, Service):
-            _reject_unlimited_usage(quota, new.spec, before.spec if isinstance(before, Service) else None)
-        excess += _describe_exceeded_limits(quota, meter, [(meter.object_usage(before), meter.object_usage(new))])
-    _raise_if_quota_exceeded(f"{'create' if old is None else 'update'} {TABLE_OF[type(new)]} {new.name}", excess)
+    for quota in _find_stack_quotas(view, get_stack_name(first)):
+        changes = []
+        for old, new in pairs:
+            before = old if old is not None and matches_any_stack(get_stack_name(old), (quota.stack,)) else None
+            if isinstance(new, Service):
+                _reject_unlimited_usage(quota, new.spec, before.spec if isinstance(before, Service) else None)
+            changes.append((meter.object_usage(before), meter.object_usage(new)))
+        excess += _describe_exceeded_limits(quota, meter, changes)
+    _raise_if_quota_exceeded(f"{'create' if stored is None else 'update'} {TABLE_OF[type(first)]} {first.name}", excess)
 
 
 def check_deployment_quotas(view: StoreState, request: CheckQuotasRequest) -> Slices[CheckQuotasReply]:

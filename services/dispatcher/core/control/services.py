@@ -67,7 +67,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_running
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
-from swarmbus.kit.model.ownership import check_direct_edit, list_released_owners
+from swarmbus.kit.model.ownership import check_direct_edit, get_owner_id, list_released_owners
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.port_protections import (
     DROP_FLAG,
@@ -279,7 +279,9 @@ def _apply_new_spec(
     spec = redeclare_system_task(service.spec, spec)
     spec = spec if is_same_work(service.spec, spec) else _with_current_secrets(view, service, spec)
     _validate_spec(view, spec, raft, service.spec)
-    version = next_spec_version(view, service) if needs_new_version(service.spec, spec) else service.spec_version
+    # The owner of a stopped service can tell from its version whether it has been started since.
+    is_new = needs_new_version(service.spec, spec) or (get_owner_id(spec) and spec.mode != service.spec.mode)
+    version = next_spec_version(view, service) if is_new else service.spec_version
     previous_spec, previous_spec_version = get_rollback_target(service, spec)
     fresh = replace(
         service,

@@ -13,7 +13,7 @@ from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
 from swarmbus.dispatcher.core.autoscaling.readiness import count_slots
 from swarmbus.dispatcher.core.autoscaling.service_scaler import ScalingContext, ServiceScaler
 from swarmbus.dispatcher.core.autoscaling.targets import describe_load
-from swarmbus.dispatcher.core.control.quotas import check_object_within_quota
+from swarmbus.dispatcher.core.control.quotas import check_objects_within_quota
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.health.remedies import format_logs_command
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
@@ -148,7 +148,7 @@ def _describe_maximum(view: PlannerView, service: Service, scaler: ServiceScaler
     remedy = suggest("run ", swarmctl("service scale", f"{service.name}={minimum}..{suggested}"))
     try:
         larger = replace(service, spec=with_replica_range(service.spec, minimum, suggested))
-        check_object_within_quota(view, view.services.get(service.id), larger)
+        check_objects_within_quota(view, [(view.services.get(service.id), larger)])
     except FailedPrecondition:
         remedy = suggest("free up or raise the stack's quota (see ", swarmctl("quota ls"), "), and then ", remedy)
     state = f"is at its maximum of {format_count(maximum, 'replica')}"

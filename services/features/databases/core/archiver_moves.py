@@ -5,37 +5,29 @@
 Invariants:
 
 - An archiver moves only while its database serves. Otherwise, the lost archive may have the newest data.
-- A move renames one volume in the stored specs, and never builds them from the definition. So it restarts no server, and
-  an operator's archiver gets only a copy of a volume that it already mounted.
+- A move changes only the name of the archive in the record, so it restarts no server.
 - The former archive keeps its name and its files until the new one is older than the database's history.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterator, Set
 from contextlib import suppress
 from typing import Final
 
-from msgspec.structs import replace
-
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
-from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
-from swarmbus.dispatcher.core.tasks.lifecycle import with_desired_state
-from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, next_spec_version
-from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core import definitions, specs, stored
 from swarmbus.features.databases.core.archive_schedule import DAY_S
 from swarmbus.features.databases.core.archive_warnings import GAP_WARNING_S
 from swarmbus.features.databases.core.member_replacement import is_serving
-from swarmbus.features.databases.core.placement import can_run_database, list_architectures
+from swarmbus.features.databases.core.placement import can_run_database
 from swarmbus.features.databases.core.task_output import parse_summary
-from swarmbus.features.databases.records import Database
+from swarmbus.features.databases.records import Database, DatabaseRecord
 from swarmbus.features.databases.task_contract import ARCHIVE_FACT
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.issues import Issue
-from swarmbus.kit.model.liveness import is_task_active
-from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
-from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import UNREACHABLE_STATES, TaskState
+from swarmbus.kit.model.objects import LocalVolume, Service
+from swarmbus.kit.model.states import UNREACHABLE_STATES
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
@@ -44,8 +36,6 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.stored_operations import OperationState, decode_operations
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.state.state import ObjectChangeEvent
-from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
 
 MOVE_KIND: Final = "database.move-archiver"
@@ -65,44 +55,33 @@ class ArchiveRequest(Value, frozen=True, kw_only=True):
 
 def list_due_operations(view: StoreView, now: float) -> Iterator[tuple[str, ArchiveRequest]]:
     """Yield the kind and the arguments of each operation to start, at most one for a database."""
-    for server, archiver, database in _list_archivers(view):
-        if _is_lost(view, archiver, database, now):
-            architectures = list_architectures(archiver.spec)
+    for server, record in stored.list_stored(view):
+        database = record.spec
+        if stored.find_archiver(view, database) is None or database.is_stopped or record.status.is_removing:
+            continue
+        if _is_lost(view, record, now):
+            architectures = record.runtime.architectures
             has_target = any(can_run_database(each, database, architectures) for each in view.nodes.values())
             kind, volume = MOVE_KIND, database.instance.archive_volume if has_target else ""
         else:
             kind, volume = EXPIRY_KIND, _find_expired_archive(view, database, now)
-        is_running = archiver.spec.mode != Replicated(replicas=0) and not database.is_stopped
         subjects = {database.name, definitions.get_archiver_name(database.name)}
-        if (
-            volume
-            and is_running
-            and is_serving(view, server)
-            and not must_wait(view, subjects, kind, now - RETRY_S[kind])
-        ):
+        if volume and is_serving(view, server) and not must_wait(view, subjects, kind, now - RETRY_S[kind]):
             yield kind, ArchiveRequest(name=database.name, volume=volume)
-
-
-def _list_archivers(view: StoreView) -> Iterator[tuple[Service, Service, Database]]:
-    for server in view.services.values():
-        if (database := definitions.read_database(server)) is not None:
-            archiver = view.find_service_by_name(definitions.get_archiver_name(database.name))
-            if archiver is not None and definitions.writes_archive(archiver, database):
-                yield server, archiver, database
 
 
 def _find_archive(view: StoreView, database: Database) -> LocalVolume | None:
     return view.find_pinned_volume(VolumeKey(engine="", name=database.instance.archive_volume))
 
 
-def _is_held(archiver: Service) -> bool:
-    return specs.LOST_ARCHIVE_CONSTRAINT in archiver.spec.task.placement.constraints
+def _is_held(record: DatabaseRecord) -> bool:
+    return record.status.archiver_constraint == specs.LOST_ARCHIVE_CONSTRAINT
 
 
-def _is_lost(view: StoreView, archiver: Service, database: Database, now: float) -> bool:
-    archive = _find_archive(view, database)
+def _is_lost(view: StoreView, record: DatabaseRecord, now: float) -> bool:
+    archive = _find_archive(view, record.spec)
     if archive is None or (node := view.nodes.get(archive.node_id)) is None:
-        return _is_held(archiver)
+        return _is_held(record)
     # The times of a node from a cluster backup are those of the backup, and its host may be about to join again.
     if node.backed_up_at is not None:
         return False
@@ -136,39 +115,6 @@ def must_wait(view: StoreView, subjects: Set[str], kind: str, failed_after: floa
     return False
 
 
-class RemovedArchiveLoop:
-    """Keeps an archiver from starting on an empty volume after its node's removal, which releases the pin.
-
-    That archiver would let the server discard the WAL with which the remote copy can be continued. The work queue has
-    only one key.
-    """
-
-    name = "database archives"
-    tables = frozenset({Table.NODE, Table.LOCAL_VOLUME})
-
-    def load(self, view: PlannerView) -> list[Key]:
-        return [self.name]
-
-    def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
-        is_archive = isinstance(event.new, LocalVolume) and definitions.get_archived_volume(event.new.name)
-        return (self.name,) if is_archive or (isinstance(event.old, Node) and event.new is None) else ()
-
-    def plan(self, view: PlannerView, keys: Sequence[Key], now: float) -> ReconcilePlan:
-        steps = []
-        for _, archiver, database in _list_archivers(view):
-            archive = _find_archive(view, database)
-            is_removed = archive is not None and archive.node_id not in view.nodes
-            if archive is not None and is_removed != _is_held(archiver):
-                spec = specs.with_archiver_held(archiver.spec, is_held=is_removed)
-                changed = replace(archiver, spec=spec, spec_version=next_spec_version(view, archiver))
-                # A waiting task has the earlier constraints, and would be scheduled in this pass.
-                tasks = (x for x in view.tasks_of_service(archiver.id).values() if x.status.state <= TaskState.PENDING)
-                waiting = (with_desired_state(each, TaskState.REMOVE) for each in tasks if is_task_active(each))
-                puts: tuple[Object, ...] = (changed, *list_unstored_templates(view, changed), *waiting)
-                steps.append(AtomicWriteStep(key=self.name, puts=puts))
-        return ReconcilePlan(steps=steps)
-
-
 # -- issues
 
 
@@ -191,10 +137,11 @@ def suggest_archive_recovery(view: StoreView, server: Service, database: Databas
 
 
 def find_archive_issues(
-    context: IssueContext, server: Service, archiver: Service, database: Database
+    context: IssueContext, server: Service, archiver: Service, record: DatabaseRecord
 ) -> Iterator[Issue]:
+    database = record.spec
     name, archive = database.name, _find_archive(context.view, database)
-    if _is_held(archiver):
+    if _is_held(record):
         text = f"database {name} is not backed up, because the node with its archive was removed"
         remedy = suggest_archive_recovery(context.view, server, database)
         since = archiver.meta.updated_at

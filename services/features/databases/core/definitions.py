@@ -1,16 +1,7 @@
-"""Reads a database's definition from its server service, and names the database's objects.
+"""Names a database's objects, and checks the syntax of its definition.
 
-An operator can write the labels of a confined service, and an admin's command may later rebuild the specs from them. The
-leader checks a spec's fields, but not the contents of its labels. So a definition counts only if each of its settings
-that needs a permission is also in the spec, or follows from one that is:
-
-- The name, the stack, the confinement, the network alias, the ports, and the volumes must be those of the spec.
-- The names of the archive and of the members' volumes follow from the data volume's, and belong to the same stack.
-- The names of the secrets and the network follow from the database's name.
-- The remote backup has a label of its own, which only admins can write.
-
-Every other text must have a plain syntax, because it can reach a system task's environment or a suggested command. Only
-the syntax is checked, so that a database stays manageable if another release has other extensions or limits.
+The names of the archive and of the members' volumes follow from the data volume's, and belong to the same stack. Those
+of the secrets and the network follow from the database's name.
 """
 
 from __future__ import annotations
@@ -22,13 +13,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.extensions import is_extension_name
-from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN, REMOTE_BACKUP
 from swarmbus.features.databases.objects import get_archive_series
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     MEMBER_LABEL,
     MEMBERS,
-    REMOVING_LABEL,
     ArchiveOrigin,
     Database,
     Engine,
@@ -37,20 +26,15 @@ from swarmbus.features.databases.records import (
     RemoteBackup,
     UpgradeOrigin,
 )
-from swarmbus.features.databases.task_contract import PROGRAM, Program
-from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.objects import (
     LocalVolume,
     Network,
     Secret,
     Service,
     SpecVersion,
-    get_spec_stack,
     get_stack_name,
 )
-from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
-from swarmbus.kit.model.specs import Mount, PortConfig, Replicated, ServiceSpec
-from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.specs import Mount, Replicated, ServiceSpec
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import (
     SLOT_SUFFIX,
@@ -59,17 +43,15 @@ from swarmbus.kit.model.storage.local_volumes import (
     list_source_names,
     list_volume_sources,
 )
-from swarmbus.kit.model.typed_data.keys import MalformedValue
 from swarmbus.kit.model.workloads.confinement import is_confined
-from swarmbus.kit.model.workloads.leases import LEASE_SCOPE_LABEL
 
 ARCHIVER_SUFFIX: Final = "-archiver"
 SOURCE_TARGET: Final = "/source"
 """The mount target of an origin's volume."""
+HIDDEN_DESTINATION: Final = RemoteBackup(to="a remote destination")
+"""A remote backup as a viewer sees it."""
 _SHARED_IMAGE_STACK: Final = "swarmbus-databases"
 """The part of the image store for confined databases without a stack. A digest determines each image's contents."""
-_SERVER_COMMANDS: Final = ((*PROGRAM, Program.SERVE), (PROGRAM[0], REDACTED_VALUE))
-"""A server's command, as it is stored and as a viewer sees it."""
 _DATA_SUFFIX: Final = "_data"
 _ARCHIVE_SUFFIX: Final = "_archive"
 _DATA_VOLUME: Final = re.compile(rf".+-[0-9a-f]+{_DATA_SUFFIX}")
@@ -79,10 +61,6 @@ _DOWNLOAD_VOLUME: Final = re.compile(r"(.+)\.download(-[0-9a-f]{8})?")
 _OPTIONAL_TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{0,64}")
 _OPTIONAL_HASH: Final = re.compile(r"([0-9a-f]{64})?")
 _OPTIONAL_NAME: Final = re.compile(r"[A-Za-z0-9_.-]*")
-
-
-class InvalidDefinition(ValueError):
-    """A service has the label of a database, but isn't one. The message completes "the service NAME"."""
 
 
 def get_archiver_name(name: str) -> str:
@@ -188,7 +166,7 @@ def list_former_archives(copies: Iterable[LocalVolume], instance: Instance) -> l
 
 def writes_archive(service: Service, database: Database) -> bool:
     """Return whether a service is a database's archiver, as far as the leader's permission checks prove that."""
-    writable = [each.source for each in _list_whole_mounts(service.spec) if not each.read_only]
+    writable = [each.source for each in list_whole_mounts(service.spec) if not each.read_only]
     is_peer = is_member(service, database) and is_confined(service.spec.task) == database.is_confined
     return is_peer and database.instance.archive_volume in writable
 
@@ -291,52 +269,24 @@ def list_attached_services(services: Iterable[Service], database: Database) -> l
     return [each for each in users if not is_member(each, database)]
 
 
-def is_being_removed(service: Service) -> bool:
-    return REMOVING_LABEL in service.spec.annotations.labels
+def list_users(services: Iterable[Service], obj: Secret | Network) -> list[str]:
+    if isinstance(obj, Secret):
+        return [x.name for x in services if any(each.secret_name == obj.name for each in x.spec.task.container.secrets)]
+    return [x.name for x in services if any(each.target == obj.id for each in x.spec.task.networks)]
 
 
-def read_database(service: Service) -> Database | None:
-    """Return the database whose server this service is, or None for any other service."""
-    if not DEFINITION.is_set(service.spec):
-        return None
-    try:
-        return parse_database(service.spec)
-    except InvalidDefinition:
-        return None
+def is_scaled_down(service: Service) -> bool:
+    return service.spec.mode == Replicated(replicas=0)
 
 
-def find_database_by_volume(services: Iterable[Service], volume: str) -> Database | None:
+def find_database_by_volume(databases: Iterable[Database], volume: str) -> Database | None:
     """Return the database that has a volume as its data, or as its current or a former archive."""
-    databases = filter(None, map(read_database, services))
     owned = get_archived_volume(volume) or volume
     return next((each for each in databases if owned in list_member_volumes(each.instance)), None)
 
 
-def parse_database(spec: ServiceSpec) -> Database:
-    """Return the database that a server's spec defines. Raises InvalidDefinition."""
-    try:
-        if (database := DEFINITION.parse(spec)) is None:
-            raise InvalidDefinition("is not a managed database")
-        remote_backup = _parse_remote_backup(spec)
-    except MalformedValue as error:
-        raise InvalidDefinition(f"has a definition that this version cannot read ({error})") from None
-    if setting := _find_malformed_setting(database):
-        raise InvalidDefinition(f"has a database definition with an invalid value for {setting}")
-    if setting := find_mismatch(database, spec):
-        raise InvalidDefinition(f"does not have the {setting} of its database definition")
-    host = to_host_name(database.name)
-    lacks_host_name = database.has_network and any(host not in (database.name, *x.aliases) for x in spec.task.networks)
-    is_stopped = spec.mode == Replicated(replicas=0)
-    return replace(database, remote_backup=remote_backup, is_stopped=is_stopped, lacks_host_name=lacks_host_name)
-
-
-def _parse_remote_backup(spec: ServiceSpec) -> RemoteBackup | None:
-    if spec.annotations.labels.get(REMOTE_BACKUP.label) == REDACTED_VALUE:
-        return RemoteBackup(to="a remote destination")
-    return REMOTE_BACKUP.parse(spec)
-
-
-def _find_malformed_setting(database: Database) -> str:
+def find_malformed_setting(database: Database) -> str:
+    """Return a setting that lacks a plain syntax. Its text can reach a task's environment or a suggested command."""
     pending = database.unfinished
     checks = {
         "name": _OPTIONAL_NAME.fullmatch(database.name),
@@ -363,51 +313,15 @@ def _find_malformed_setting(database: Database) -> str:
     return next((setting for setting, is_valid in checks.items() if not is_valid), "")
 
 
-def _list_whole_mounts(spec: ServiceSpec) -> list[Mount]:
+def list_whole_mounts(spec: ServiceSpec) -> list[Mount]:
     """Return the mounts without a subpath. An admin may have granted only a part of a volume."""
     return [each for each in find_local_volume_mounts(spec.task) if not each.subpath]
-
-
-def find_mismatch(database: Database, spec: ServiceSpec) -> str:
-    """Return a setting in which a server's spec differs from a definition, or an empty string."""
-    task, instance = spec.task, database.instance
-    writable = [each.source for each in _list_whole_mounts(spec) if not each.read_only]
-    checks = {
-        "name": database.name == spec.annotations.name,
-        "stack": database.stack == get_spec_stack(spec),
-        "command": task.driver == "process" and task.container.command in _SERVER_COMMANDS,
-        "isolation": database.is_confined == is_confined(task),
-        # Without its network, a confined server would get the host's.
-        "network": bool(task.networks) if database.has_network else not (database.is_confined and task.networks),
-        "network alias": not (database.has_network and database.declared_as)
-        or all(database.declared_as in each.aliases for each in task.networks),
-        "port": any(_is_whole_port(each, database.port) for each in spec.endpoint.ports),
-        "member ports": all(
-            any(_is_whole_port(x, each) for x in spec.endpoint.ports) for each in database.member_ports
-        ),
-        "volumes": get_data_source(instance) in writable and has_own_archive(instance),
-        "lease scope": not instance.generation or task.container.labels.get(LEASE_SCOPE_LABEL) == instance.generation,
-    }
-    return next((setting for setting, is_same in checks.items() if not is_same), "")
-
-
-def _is_whole_port(port: PortConfig, number: int) -> bool:
-    """Return whether a service has a TCP port to itself, and not only a route on it."""
-    is_shared = port.ingress.http is not None or bool(port.ingress.sni)
-    return port.published_port == number and port.protocol is Protocol.TCP and not is_shared
 
 
 def has_own_archive(instance: Instance) -> bool:
     """Return whether an instance's volumes have the names that ``build_instance`` or ``name_moved_archive`` gives."""
     is_valid = is_volume_name(instance.data_volume) and _DATA_VOLUME.fullmatch(instance.data_volume) is not None
     return is_valid and (not instance.archive_volume or is_archive_of(instance, instance.archive_volume))
-
-
-def read_origin(spec: ServiceSpec) -> Origin | None:
-    """Return the origin of a server that hasn't run yet. An origin whose volume the spec doesn't mount doesn't count."""
-    if (origin := ORIGIN.read(spec)) is None:
-        return None
-    return origin if get_source_volume(origin) in {"", *(each.source for each in _list_whole_mounts(spec))} else None
 
 
 def find_source_mount(spec: ServiceSpec) -> str:

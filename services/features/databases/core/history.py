@@ -7,7 +7,7 @@ Invariants:
 
 - A term starts in the write that gives the name its volume, after the server of a replaced instance has stopped.
 - A time before the first term is unknown, and is never attributed to an instance.
-- An operator can write the terms of a confined database, so a term grants no access to its volume.
+- Under 0.5.0, an operator could write the terms of a confined database, so a term grants no access to its volume.
 """
 
 from __future__ import annotations
@@ -23,9 +23,7 @@ from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.task_output import TIME_MAX
 from swarmbus.features.databases.records import Database, Term
 from swarmbus.features.databases.task_contract import Period
-from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.storage.local_volumes import is_volume_name
-from swarmbus.migrations.database_servers import add_terms
 
 TERMS_MAX: Final = 32
 _PERIODS_MAX: Final = 4
@@ -65,14 +63,8 @@ def find_serving_volume(terms: Sequence[Term], at: float) -> str:
     return next((each.volume for each in reversed(terms) if each.since <= at), "")
 
 
-def read_terms(database: Database, services: Sequence[Service] = ()) -> tuple[Term, ...]:
-    """Return the terms of a stored database, oldest first. Without any, the name has always had its volume.
-
-    A client must pass all services, because a 0.5.0 leader hasn't applied the migration step that adds missing terms.
-    """
-    server = None if database.terms else next((each for each in services if each.name == database.name), None)
-    if server is not None and (migrated := definitions.read_database(add_terms(server, services))):
-        database = replace(database, terms=migrated.terms)
+def read_terms(database: Database) -> tuple[Term, ...]:
+    """Return the terms of a stored database, oldest first. Without any, the name has always had its volume."""
     volume = get_backed_up_volume(database)
     is_valid = are_valid_terms(database.terms) and database.terms[-1].volume == volume
     return database.terms if is_valid else (Term(volume=volume),)
@@ -85,9 +77,9 @@ def continue_terms(terms: Sequence[Term], volume: str, now: float) -> tuple[Term
     return (*terms, Term(volume=volume, since=max(now, terms[-1].since) if terms else 0.0))[-TERMS_MAX:]
 
 
-def record_periods(terms: Sequence[Term], periods: Sequence[Period]) -> tuple[Term, ...]:
+def record_periods(terms: Sequence[Term], periods: Sequence[tuple[float, float]]) -> tuple[Term, ...]:
     """Return terms with the periods of the current archive, for the time in which no archiver reports them."""
-    pairs = tuple((each.start, each.end) for each in periods[-_PERIODS_MAX:])
+    pairs = tuple(pair for pair in periods[-_PERIODS_MAX:] if all(0 <= at < TIME_MAX for at in pair))
     return tuple(replace(x, periods=pairs) if pairs and x.volume == terms[-1].volume else x for x in terms)
 
 

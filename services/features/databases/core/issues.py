@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.base.volume_protection import VolumeOwner
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
-from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core import definitions, label_records, stored
 from swarmbus.features.databases.core.archiver_moves import find_archive_issues, suggest_archive_recovery
 from swarmbus.features.databases.core.lost_data import is_data_lost, suggest_replacement
 from swarmbus.features.databases.core.member_issues import find_member_issues
@@ -18,14 +18,13 @@ from swarmbus.features.databases.core.member_replacement import has_other_primar
 from swarmbus.features.databases.core.placement import can_run_database, list_architectures
 from swarmbus.features.databases.core.report_remedies import build_report_remedies
 from swarmbus.features.databases.core.restarts import find_restart_issue
-from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
 from swarmbus.features.databases.core.unfinished import describe_unfinished
-from swarmbus.features.databases.records import MEMBERS, Database, Engine, Operation
+from swarmbus.features.databases.records import MEMBER_LABEL, MEMBERS, Database, DatabaseRecord, Engine, Operation
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.paused_activities import Activity, is_paused
-from swarmbus.kit.model.specs import Replicated, ReplicatedJob
+from swarmbus.kit.model.specs import ReplicatedJob
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
@@ -39,7 +38,7 @@ _REPLACEMENTS: Final = frozenset({Operation.PROMOTE, Operation.UPGRADE})
 
 def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
     is_candidate = not key.engine and definitions.is_instance_volume_name(key.name)
-    database = definitions.find_database_by_volume(view.services.values(), key.name) if is_candidate else None
+    database = definitions.find_database_by_volume(stored.list_databases(view), key.name) if is_candidate else None
     if database is None:
         return None
     name = database.name
@@ -47,7 +46,7 @@ def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
         return VolumeOwner(remedy=suggest("run ", swarmctl("db rm --force", name), ", and deploy the preview again"))
     server = view.find_service_by_name(name)
     assert server is not None, "a database has the name of its server"
-    archiver = _find_archiver(view, database)
+    archiver = stored.find_archiver(view, database)
     is_archive = definitions.is_archive_of(database.instance, key.name)
     backed_up_by = "" if archiver is None or is_archive else archiver.name
     if is_data_lost(view, database):
@@ -75,15 +74,15 @@ def find_volume_owner(view: StoreView, key: VolumeKey) -> VolumeOwner | None:
 def list_report_remedies(view: StoreView, service: Service) -> Sequence[Remedy]:
     """Return the remedies that a database's server or archiver can report, and none for any other service."""
     server = view.find_service_by_name(service.name.removesuffix(definitions.ARCHIVER_SUFFIX))
-    database = None if server is None else definitions.read_database(server)
-    if database is None or service not in (server, _find_archiver(view, database)):
+    database = stored.read_database(view, server)
+    if database is None or service not in (server, stored.find_archiver(view, database)):
         return ()
     return build_report_remedies(database.name)
 
 
 def format_memory_command(service: Service, size: str) -> Remedy:
-    database = definitions.read_database(service)
-    return NO_REMEDY if database is None else swarmctl("db update", database.name, "--memory", size)
+    is_server = service.spec.annotations.labels.get(MEMBER_LABEL) == service.name
+    return swarmctl("db update", service.name, "--memory", size) if is_server else NO_REMEDY
 
 
 def suggest_runtime_upload(view: StoreView, service: Service) -> Remedy:
@@ -91,28 +90,22 @@ def suggest_runtime_upload(view: StoreView, service: Service) -> Remedy:
     if is_background_copy(service.spec.task):
         return NO_REMEDY
     if (copied := service.spec.task.copies) is not None:
-        database = definitions.find_database_by_volume(view.services.values(), copied.name)
+        database = definitions.find_database_by_volume(stored.list_databases(view), copied.name)
     else:
         server = view.find_service_by_name(service.name.removesuffix(definitions.ARCHIVER_SUFFIX))
-        database = definitions.read_database(server or service)
+        database = stored.read_database(view, server or service)
     if database is not None and is_data_lost(view, database):  # An update would wait for a server that can't start.
         return suggest("recover the data first, as ", swarmctl("why"), f" shows for the volumes of {database.name}")
     return NO_REMEDY if database is None else suggest("run ", swarmctl("db update", database.name))
 
 
 def find_database_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
-    if not DEFINITION.is_set(service.spec):
+    if (record := stored.read_record(context.view, service)) is None:
+        yield from _find_invalid_definition(service)
         return
-    name, changed_at = service.name, service.meta.updated_at
-    try:
-        database = definitions.parse_database(service.spec)
-    except definitions.InvalidDefinition as reason:
-        text = f"service {name} {reason}, so `swarmctl db` cannot manage it"
-        remedy = suggest("undo the change, which ", swarmctl("history", name), " shows")
-        yield build_service_issue("service", service, WARN, text, "definition", since=changed_at, remedy=remedy)
-        return
+    database, name, changed_at = record.spec, service.name, service.meta.updated_at
     if _is_unattended(context, service):
-        yield from _find_unfinished_changes(context.view, service, database)
+        yield from _find_unfinished_changes(context.view, service, record)
         yield from _find_unfinished_replacement(context, service, database)
         yield from _find_missing_job(context, service, database)
         if database.next_password_hash:
@@ -121,6 +114,17 @@ def find_database_issues(context: IssueContext, service: Service) -> Iterator[Is
             yield build_service_issue("service", service, WARN, text, "rotation", since=changed_at, remedy=remedy)
     yield from _find_newer_volumes(context, service, database)
     yield from _find_shared_node(context.view, service, database)
+
+
+def _find_invalid_definition(service: Service) -> Iterator[Issue]:
+    try:
+        if label_records.DEFINITION.is_set(service.spec):
+            label_records.import_record(service.spec, None)
+    except label_records.InvalidDefinition as reason:
+        text = f"service {service.name} {reason}, so `swarmctl db` cannot manage it"
+        remedy = suggest("undo the change, which ", swarmctl("history", service.name), " shows")
+        since = service.meta.updated_at
+        yield build_service_issue("service", service, WARN, text, "definition", since=since, remedy=remedy)
 
 
 def _is_unattended(context: IssueContext, server: Service) -> bool:
@@ -134,42 +138,41 @@ def _list_busy_names(context: IssueContext) -> frozenset[str]:
     return frozenset(*each.scope.subjects for each in operations if each.state.is_active)
 
 
-def _find_unfinished_changes(view: StoreView, server: Service, database: Database) -> Iterator[Issue]:
-    name, since = database.name, server.meta.updated_at
+def _find_unfinished_changes(view: StoreView, server: Service, record: DatabaseRecord) -> Iterator[Issue]:
+    database, name, since = record.spec, server.name, server.meta.updated_at
     update = suggest("run ", swarmctl("db update", name))
-    if definitions.is_being_removed(server):
+    if record.status.is_removing:
         text, remedy = f"database {name} is partly removed", suggest("run ", swarmctl("db rm", name), " again")
         yield build_service_issue("service", server, WARN, text, "removal", since=since, remedy=remedy)
         return
-    if definitions.has_archiver(database) and not database.is_stopped:
-        archiver = _find_archiver(view, database)
-        if archiver is None or archiver.spec.mode == Replicated(replicas=0):
-            text = f"database {name} is not backed up, because its archiver is {'stopped' if archiver else 'missing'}"
-            yield build_service_issue("backup", server, BAD, text, "archiver", since=since, remedy=update)
-    if not ORIGIN.is_set(server.spec) and (source := definitions.find_source_mount(server.spec)):
+    if definitions.has_archiver(database) and not database.is_stopped and stored.find_archiver(view, database) is None:
+        text = f"database {name} is not backed up, because its archiver is missing"
+        yield build_service_issue("backup", server, BAD, text, "archiver", since=since, remedy=update)
+    if record.status.origin is None and (source := definitions.find_source_mount(server.spec)):
         text = f"database {name} still mounts volume {source}, from which it was filled"
         remedy = suggest(update, ", which restarts it once")
         yield build_service_issue("volume", server, WARN, text, "source", since=since, remedy=remedy)
 
 
-def _list_servers(context: IssueContext) -> Sequence[tuple[Service, Database]]:
-    return [(each, found) for each in context.view.services.values() if (found := definitions.read_database(each))]
+def _list_servers(context: IssueContext) -> Sequence[stored.StoredDatabase]:
+    return stored.list_stored(context.view)
 
 
 def find_outage_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
     """Yield the issues that matter most while a server lacks tasks."""
-    if (database := definitions.read_database(service)) is None or definitions.is_being_removed(service):
+    if (record := stored.read_record(context.view, service)) is None or record.status.is_removing:
         return
+    database = record.spec
     if is_data_lost(context.view, database):
         return  # The core reports the volumes, and every remedy below needs them.
     if _is_unattended(context, service):
         yield from _find_unfinished_conversion(context, service, database)
     if not database.is_stopped:
         yield from find_restart_issue(context, service)
-        if (archiver := _find_archiver(context.view, database)) is not None:
-            yield from find_archive_issues(context, service, archiver, database)
+        if (archiver := stored.find_archiver(context.view, database)) is not None:
+            yield from find_archive_issues(context, service, archiver, record)
     if database.instance.generation and not database.is_stopped:
-        yield from find_member_issues(context, service, database)
+        yield from find_member_issues(context, service, record)
 
 
 def _find_unfinished_conversion(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
@@ -179,7 +182,7 @@ def _find_unfinished_conversion(context: IssueContext, server: Service, database
     if not (left or definitions.is_converting(database) or database.is_stopped_to_convert):
         return
     # An upgrade or a promotion converts the database as one of its steps, and has an issue of its own.
-    marks = (each.unfinished for _, each in context.compute_once(_list_servers) if each.stack == database.stack)
+    marks = (x.spec.unfinished for _, x in context.compute_once(_list_servers) if x.spec.stack == database.stack)
     if database.unfinished or any(x and x.other == name and x.operation in _REPLACEMENTS for x in marks):
         return
     if not definitions.is_converting(database):
@@ -203,15 +206,15 @@ def _find_unfinished_conversion(context: IssueContext, server: Service, database
 
 def _find_unfinished_replacement(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
     """Report a promotion or an upgrade of this database that no command seems to continue."""
-    for service, new in context.compute_once(_list_servers):
-        pending = new.unfinished
+    for service, record in context.compute_once(_list_servers):
+        new, pending = record.spec, record.spec.unfinished
         # An operator can write the mark, so it counts only in the same stack.
         if pending is None or (pending.other, new.stack) != (database.name, database.stack):
             continue
         if pending.operation not in _REPLACEMENTS or new.is_confined > database.is_confined:
             continue
         since = max(server.meta.updated_at, service.meta.updated_at)
-        is_filling = ORIGIN.is_set(service.spec) and not new.is_stopped
+        is_filling = record.status.origin is not None and not new.is_stopped
         if (
             is_filling
             or context.now - since < UNFINISHED_S
@@ -289,7 +292,7 @@ def _find_newer_volumes(context: IssueContext, server: Service, database: Databa
     own = min(pinned, key=lambda each: each.held.made_at or float("inf"), default=None)
     if own is None or database.is_temporary:
         return
-    name, databases = database.name, [each for _, each in context.compute_once(_list_servers)]
+    name, databases = database.name, [each.database for each in context.compute_once(_list_servers)]
     for volume in context.compute_once(_list_unowned_volumes):
         stacks = {each.stack for each in databases if each.stack and volume.name.startswith(f"{each.stack}_")}
         named = {each.name for each in databases if volume.name.startswith(f"{each.name}-")}
@@ -354,10 +357,3 @@ def _find_shared_node(view: StoreView, server: Service, database: Database) -> I
         remedy = suggest("run ", swarmctl("volume mv", pinned[1].name, format_node_reference(view, target.id)))
         since = max(target.meta.created_at, *(each.meta.created_at for each in pinned))
         yield build_service_issue("backup", server, WARN, text, "same-node", since=since, remedy=remedy)
-
-
-def _find_archiver(view: StoreView, database: Database) -> Service | None:
-    """Return the service that writes the archive of a database's current instance."""
-    found = view.find_service_by_name(definitions.get_archiver_name(database.name))
-    has_archive = found is not None and database.instance.archive_volume in definitions.list_mounted_volumes(found.spec)
-    return found if has_archive else None

@@ -11,7 +11,7 @@ from itertools import chain, count
 from swarmbus.dispatcher.core.base.rules_part import get_volume_protection
 from swarmbus.dispatcher.core.local_volumes.affinity import is_lost_since_restore
 from swarmbus.dispatcher.core.local_volumes.duplicates import format_volume_pin_command, list_volume_copies
-from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core import definitions, specs, stored
 from swarmbus.features.databases.core.history import get_backed_up_volume
 from swarmbus.features.databases.records import Database, Operation, Unfinished
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
@@ -67,7 +67,7 @@ def _choose_replacement(view: StoreView, database: Database) -> tuple[str, bool]
         name = database.name[: specs.NAME_LENGTH_MAX - len(suffix)] + suffix
         if (server := view.find_service_by_name(name)) is None:
             return name, False
-        other = definitions.read_database(server)
+        other = stored.read_database(view, server)
         if other is None or is_data_lost(view, other) or other.is_confined > database.is_confined:
             continue
         if other.unfinished == Unfinished(operation=Operation.RESTORE, other=database.name):

@@ -20,12 +20,11 @@ from swarmbus.dispatcher.core.health.context import IssueContext, build_service_
 from swarmbus.dispatcher.core.health.quorum import is_expected_to_vote, suggest_new_manager
 from swarmbus.dispatcher.core.health.slots import CRASH_LOOP_FAILURES_MIN
 from swarmbus.dispatcher.core.leases.stored import LEASES, find_lease_holder
-from swarmbus.features.databases.core import definitions, replication
+from swarmbus.features.databases.core import definitions, replication, stored
 from swarmbus.features.databases.core.member_replacement import REPLACE_AFTER_S, list_old_copies
 from swarmbus.features.databases.core.placement import MANAGERS_MIN
 from swarmbus.features.databases.core.replication import Observation, Replication, Survival, Writes
-from swarmbus.features.databases.core.service_keys import ORIGIN
-from swarmbus.features.databases.records import Database
+from swarmbus.features.databases.records import Database, DatabaseRecord
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service, format_node_name
 from swarmbus.kit.model.states import Role, TaskState
@@ -42,7 +41,7 @@ REJOIN_S: Final = 120.0
 
 def describe_database(context: IssueContext, service: Service) -> Iterator[str]:
     """Yield the notes of ``why``."""
-    database = definitions.read_database(service)
+    database = stored.read_database(context.view, service)
     if database is not None and database.instance.generation and not database.is_stopped:
         state = replication.assess_replication(_observe(context, service, database))
         yield from replication.describe_members(state)
@@ -50,10 +49,11 @@ def describe_database(context: IssueContext, service: Service) -> Iterator[str]:
         yield f"survives another failure: {replication.describe_survival(state)}"
 
 
-def find_member_issues(context: IssueContext, service: Service, database: Database) -> Iterator[Issue]:
+def find_member_issues(context: IssueContext, service: Service, record: DatabaseRecord) -> Iterator[Issue]:
+    database = record.spec
     few_managers = _find_few_managers(context, service)
     yield from filter(None, (few_managers,))
-    if ORIGIN.is_set(service.spec):
+    if record.status.origin is not None:
         return  # Filling the first member can take hours, and the core reports its failures.
     seen = _observe(context, service, database)
     state = replication.assess_replication(seen)

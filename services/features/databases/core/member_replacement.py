@@ -8,7 +8,7 @@ Invariants:
 - Nothing changes unless the two other members run, and one of them holds the lease. Otherwise, the absent member may
   have commits that no other member has.
 - No data is deleted. The former copy is marked as old, so no task uses it, and an issue reports it if its node returns.
-- An operator can write a definition, so a volume counts only if the slot really uses it, and no other service can.
+- An operator can choose the volumes of a definition, so a volume counts only if the slot really uses it, and no other service can.
 """
 
 from __future__ import annotations
@@ -25,8 +25,7 @@ from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.scheduler.site_avoidance import list_avoided_nodes
 from swarmbus.dispatcher.core.tasks.lifecycle import has_run
-from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.core.service_keys import ORIGIN
+from swarmbus.features.databases.core import definitions, stored
 from swarmbus.features.databases.records import MEMBERS, Database
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId, ServiceId
@@ -58,21 +57,21 @@ class MemberReplacementLoop:
 
     def load(self, view: PlannerView) -> list[Key]:
         for service in view.services.values():
-            self._index(service)
+            self._index(view, service)
         return [*sorted(self._volumes)]
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         obj = event.object
         if isinstance(obj, Service):
             self._volumes.pop(obj.id, None)
-            return (obj.id,) if event.new is not None and self._index(obj) else ()
+            return (obj.id,) if event.new is not None and self._index(view, obj) else ()
         if isinstance(obj, LocalVolume):
             return sorted(each for each, names in self._volumes.items() if obj.name in names)
         node = view.nodes.get(NodeId(obj.id))
         return sorted(self._volumes) if node is not None and node.status.state is NodeState.DOWN else ()
 
-    def _index(self, service: Service) -> bool:
-        database = definitions.read_database(service)
+    def _index(self, view: StoreView, service: Service) -> bool:
+        database = stored.read_database(view, service)
         if database is not None and database.instance.generation and not database.is_stopped:
             self._volumes[service.id] = definitions.list_member_volumes(database.instance)
         return service.id in self._volumes
@@ -147,7 +146,8 @@ def _is_down(view: StoreView, node_id: NodeId) -> bool:
 def is_dispensable(view: StoreView, server: Service, slot: int) -> bool:
     """Return whether the two other members run, and one of them holds the lease."""
     others = [_list_running(view, server, each) for each in range(1, MEMBERS + 1) if each != slot]
-    is_settled = not ORIGIN.is_set(server.spec) and not definitions.is_being_removed(server)
+    record = stored.read_record(view, server)
+    is_settled = record is not None and record.status.origin is None and not record.status.is_removing
     return is_settled and all(others) and has_other_primary(view, server, slot)
 
 
@@ -188,7 +188,7 @@ def _is_own_volume(view: StoreView, server: Service, slot: int, key: VolumeKey, 
         templates = (other.spec.task, *(each.task for each in view.get_spec_versions(other.id).values()))
         if other.id != server.id and any(can_mount_volume(each, key) for each in templates):
             return False
-    database = definitions.read_database(server)
+    database = stored.read_database(view, server)
     # Only an admin can write an unconfined server. An operator could mount older data whose node is already down.
     if pinned is None or (database and not database.is_confined) or pinned.meta.created_at >= server.meta.created_at:
         return True

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core import stored
 from swarmbus.features.databases.core.archiver_moves import must_wait
+from swarmbus.features.databases.core.label_records import DEFINITION
 from swarmbus.features.databases.core.member_replacement import is_serving
 from swarmbus.features.databases.core.remote_copies import parse_copy_tags
-from swarmbus.features.databases.core.service_keys import DEFINITION, ORIGIN
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.volume_backups.core.stores import iter_backup_jobs
 from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX, EXTRA_TAGS
@@ -50,7 +50,11 @@ def list_due_job_updates(view: StoreView, now: float) -> Iterator[tuple[str, Job
     for job, backup in iter_backup_jobs(view):
         if not is_cluster_job(job.spec) and _copies_confined_database(job):
             jobs.setdefault(backup.repository.removesuffix(DATABASE_REPOSITORY_SUFFIX), []).append(job)
-    servers = {each.name: each for each in view.services.values() if DEFINITION.is_set(each.spec)}
+    servers = {
+        each.name: each
+        for each in view.services.values()
+        if DEFINITION.is_set(each.spec) or stored.read_record(view, each)
+    }
     for name in sorted({*jobs, *servers}):
         is_due = name not in servers or _needs_other_job(view, servers[name], jobs.get(name, []), now)
         request = JobRequest(name=name)
@@ -64,10 +68,12 @@ def _copies_confined_database(job: Service) -> bool:
 
 
 def _needs_other_job(view: StoreView, server: Service, jobs: list[Service], now: float) -> bool:
-    database = definitions.read_database(server)
-    if database is None or not database.is_confined or database.engine is not Engine.VALKEY or database.is_temporary:
+    if (record := stored.read_record(view, server)) is None:
         return False
-    is_changing = database.unfinished is not None or ORIGIN.is_set(server.spec) or definitions.is_being_removed(server)
+    database = record.spec
+    if not database.is_confined or database.engine is not Engine.VALKEY or database.is_temporary:
+        return False
+    is_changing = database.unfinished is not None or record.status.origin is not None or record.status.is_removing
     if is_changing or now < server.meta.updated_at + SETTLE_S:
         return False
     if not (jobs if database.is_stopped else is_serving(view, server)):

@@ -20,8 +20,16 @@ from msgspec.structs import replace
 from swarmbus.features.databases.core import definitions, history
 from swarmbus.features.databases.core.history_selection import ARCHIVE_LAG_S, describe_copy
 from swarmbus.features.databases.core.remote_copies import RemoteCopy
-from swarmbus.features.databases.records import ArchiveOrigin, Database, Engine, Operation, Term
-from swarmbus.kit.model.objects import Service
+from swarmbus.features.databases.core.stored import StoredDatabase
+from swarmbus.features.databases.records import (
+    ArchiveOrigin,
+    Database,
+    DatabaseRecord,
+    Engine,
+    Operation,
+    Runtime,
+    Term,
+)
 from swarmbus.kit.model.value import Value
 
 _REPLACEMENTS: Final = frozenset({Operation.PROMOTE, Operation.UPGRADE})
@@ -38,32 +46,33 @@ class RecoveryPoint(Value, frozen=True, kw_only=True):
     """The name's terms up to that of the copy."""
 
 
-def list_saved_databases(services: Sequence[Service]) -> list[tuple[Service, Database]]:
-    """Return the servers of a saved state. A database that only an unfinished operation has stopped counts as running."""
-    saved = [(each, found) for each in services if (found := definitions.read_database(each))]
+def resume_interrupted(saved: Sequence[StoredDatabase]) -> list[StoredDatabase]:
+    """Return the databases of a saved state. One that only an unfinished operation has stopped counts as running."""
     replaced = {
         (each.unfinished.other, each.stack, each.is_confined)
-        for _, each in saved
+        for each in (record.spec for _, record in saved)
         if each.unfinished and each.unfinished.operation in _REPLACEMENTS
     }
 
-    def resume(server: Service, database: Database) -> Database:
-        is_recovering = database.unfinished is None and isinstance(definitions.read_origin(server.spec), ArchiveOrigin)
+    def resume(record: DatabaseRecord) -> DatabaseRecord:
+        database = record.spec
         was_running = (
-            is_recovering
+            (database.unfinished is None and isinstance(record.status.origin, ArchiveOrigin))
             or database.is_stopped_to_convert
             or (database.name, database.stack, database.is_confined) in replaced
         )
-        return replace(database, is_stopped=False, is_stopped_to_convert=False) if was_running else database
+        running = replace(database, is_stopped=False, is_stopped_to_convert=False)
+        return replace(record, spec=running) if was_running else record
 
-    return [(server, resume(server, database)) for server, database in saved]
+    return [StoredDatabase(server, resume(record)) for server, record in saved]
 
 
-def explain_omission(server: Service, database: Database, others: Sequence[Database], *, has_copy: bool) -> str:
+def explain_omission(record: DatabaseRecord, others: Sequence[Database], *, has_copy: bool) -> str:
     """Return the reason that a saved database needs no recovery, or an empty string."""
+    database = record.spec
     pending = database.unfinished
     twins = {each.name for each in others if each.instance.data_volume == database.instance.data_volume}
-    if definitions.is_being_removed(server):
+    if record.status.is_removing:
         return "it was being removed"
     if owners := (twins - {database.name}) & {pending.other if pending else database.former_name}:
         return f"an unfinished promotion left its data with {owners.pop()}"
@@ -75,11 +84,12 @@ def explain_omission(server: Service, database: Database, others: Sequence[Datab
     return "a fork that expires has no backups" if database.expires_at is not None and not has_copy else ""
 
 
-def map_runtimes(database: Database, services: Sequence[Service]) -> dict[int, Service]:
-    """Return the saved servers whose images a database can use, by major version. Only their images are restored."""
+def map_runtimes(database: Database, saved: Sequence[DatabaseRecord]) -> dict[int, Runtime]:
+    """Return the saved runtimes that a database can use, by major version. Only their images are restored."""
     users = (database.engine, database.stack, database.is_confined)
-    peers = sorted(list_saved_databases(services), key=lambda pair: pair[1].name == database.name)
-    return {x.instance.major_version: server for server, x in peers if (x.engine, x.stack, x.is_confined) == users}
+    peers = [record for record in saved if (record.spec.engine, record.spec.stack, record.spec.is_confined) == users]
+    peers.sort(key=lambda record: record.spec.name == database.name)
+    return {record.spec.instance.major_version: record.runtime for record in peers}
 
 
 def list_former_names(database: Database) -> list[str]:

@@ -8,20 +8,19 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core.attaching import list_attached_databases
-from swarmbus.features.databases.core.definitions import get_app_secret_name, parse_database
+from swarmbus.features.databases.core.definitions import get_app_secret_name
 from swarmbus.features.databases.core.logins import format_login_template
-from swarmbus.features.databases.core.specs import build_attachment, with_definition
+from swarmbus.features.databases.core.specs import build_attachment
 from swarmbus.features.databases.core.variable_templates import check_templates
-from swarmbus.features.databases.records import APP_ROLE, Database, Engine
+from swarmbus.features.databases.records import APP_ROLE, Database, Status
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.derived_ids import derive_object_id
 from swarmbus.kit.model.objects import Service, Task
-from swarmbus.kit.model.spec_edits import replace_container, replace_labels
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.canary import is_update_held
 from swarmbus.kit.model.workloads.scaling import get_canary_status
-from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
 from swarmbus.kit.state.transaction_checks import is_being_updated
 
 _VERSIONS_MAX: Final = 64
@@ -42,17 +41,13 @@ def get_password_id(spec: ServiceSpec, name: str) -> str:
     return next((x.secret_id for x in spec.task.container.secrets if x.secret_name == get_app_secret_name(name)), "")
 
 
-def with_next_password(server: ServiceSpec, password_hash: str) -> ServiceSpec:
-    """Return a server's spec at the start of a rotation or, with an empty hash, at its end. No task restarts."""
-    database = replace(parse_database(server), next_password_hash=password_hash)
-    database = replace(database, alternates_logins=database.engine is Engine.POSTGRES)
-    current = get_password_id(server, database.name)
-    versions = server.annotations.labels.get(RELOADED_SECRET_LABEL, "").split()
-    versions = versions[: versions.index(current) + 1] if current in versions else [current]
-    if password_hash:
-        versions.append(get_version_id(password_hash))
-    labels = {**server.annotations.labels, RELOADED_SECRET_LABEL: " ".join(versions[-_VERSIONS_MAX:])}
-    return with_definition(replace_labels(server, labels), database)
+def list_password_ids(server: ServiceSpec, database: Database, status: Status) -> tuple[str, ...]:
+    """Return ``Status.password_ids`` at the start of a rotation or, without a next password, at its end."""
+    current, known = get_password_id(server, database.name), status.password_ids
+    versions = known[: known.index(current) + 1] if current in known else (current,)
+    if database.next_password_hash:
+        versions += (get_version_id(database.next_password_hash),)
+    return versions[-_VERSIONS_MAX:]
 
 
 def with_alternating_login(spec: ServiceSpec, database: Database) -> ServiceSpec:

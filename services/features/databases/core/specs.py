@@ -3,7 +3,7 @@
 Invariants:
 
 - An update stops the old task first, and is never rolled back, because an earlier spec may have earlier data.
-- At most one server runs on a volume, even if a user scales its service.
+- At most one server runs on a volume.
 - An update of members pauses at the first that fails, so that the others keep serving.
 - Only the origin label permits a server to fill an empty volume. The task template refers to the label instead of
   containing its value, so the leader can remove the origin without restarting the server.
@@ -33,11 +33,9 @@ from swarmbus.features.databases.core.definitions import (
     has_archiver,
     has_own_archive,
 )
-from swarmbus.features.databases.core.definitions import read_database as read_database
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS, is_extension_name
 from swarmbus.features.databases.core.logins import find_role_problems, format_login_template
 from swarmbus.features.databases.core.server_tuning import CONNECTIONS_MAX, choose_connection_limit
-from swarmbus.features.databases.core.service_keys import CONFIGURATION, DEFINITION, ORIGIN, REMOTE_BACKUP
 from swarmbus.features.databases.core.settings import (
     START_SETTINGS,
     find_locale_problems,
@@ -50,9 +48,10 @@ from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     APP_DATABASE,
     APP_ROLE,
-    FIRST_NODE_LABEL,
+    CONFIGURATION_LABEL,
     MEMBER_LABEL,
     MEMBERS,
+    ORIGIN_LABEL,
     Configuration,
     Database,
     Engine,
@@ -61,7 +60,7 @@ from swarmbus.features.databases.records import (
 from swarmbus.features.databases.task_contract import ArchiverSettings, MemberAddress, Program, ServerSettings
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.model import specs
-from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId
+from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL, format_retained_label
@@ -70,6 +69,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import DependencyCondition, FailureAction, MountType
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_volume_base_name
 from swarmbus.kit.model.syntax.image_names import is_stack_name
+from swarmbus.kit.model.typed_data.keys import ServiceKey
 from swarmbus.kit.model.validation.validate import FILE_NAME_LENGTH_MAX
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import CONFINED
@@ -86,6 +86,8 @@ MEMORY_BYTES_MIN: Final = {Engine.POSTGRES: 128 << 20, Engine.VALKEY: 64 << 20}
 HISTORY_DAYS_MAX: Final = 365
 LOST_ARCHIVE_CONSTRAINT: Final = "node.id==removed-with-archive"
 """Matches no node. It is stored in an archiver from the removal of its node until its move."""
+ORIGIN: Final[ServiceKey[Origin]] = ServiceKey(ORIGIN_LABEL, msgspec.json.Decoder(Origin))
+_CONFIGURATION: Final = ServiceKey(CONFIGURATION_LABEL, msgspec.json.Decoder(Configuration))
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9_-]*[a-zA-Z0-9])?")
 _RESTART: Final = specs.RestartPolicy(delay_s=2.0, backoff_factor=2.0, delay_max_s=30.0)
@@ -210,22 +212,11 @@ def build_configuration(database: Database) -> Configuration:
     )
 
 
-def with_definition(server: specs.ServiceSpec, database: Database) -> specs.ServiceSpec:
-    """Return a server's spec with another definition and configuration in its labels. No task restarts."""
-    server = DEFINITION.write(server, replace(database, remote_backup=None, lacks_host_name=False))
-    configuration = build_configuration(database)
-    return CONFIGURATION.write(server, None if configuration == Configuration() else configuration)
-
-
-def build_server_spec(
-    database: Database, references: References, origin: Origin | None = None, *, node_id: NodeId | None = None
-) -> specs.ServiceSpec:
-    """Return the spec of a database's server. ``node_id`` selects the node on which a new volume is created."""
+def build_server_spec(database: Database, references: References, origin: Origin | None = None) -> specs.ServiceSpec:
     base = build_annotations(database, database.name)
-    labels = base.labels | DEFINITION.encode(replace(database, remote_backup=None, lacks_host_name=False))
-    labels |= REMOTE_BACKUP.encode(database.remote_backup) | ORIGIN.encode(origin)
+    labels = base.labels | ORIGIN.encode(origin)
     if (configuration := build_configuration(database)) != Configuration():
-        labels |= CONFIGURATION.encode(configuration)
+        labels |= _CONFIGURATION.encode(configuration)
     chosen = select_valid_settings(database.engine, database.settings)
     settings = ServerSettings(
         name=database.name,
@@ -244,7 +235,7 @@ def build_server_spec(
     if source := get_source_volume(origin):
         mounts[contract.SOURCE_VARIABLE] = replace(_build_mount(source, SOURCE_TARGET), read_only=True)
     task = _build_task(database, references, Program.SERVE, settings, mounts)
-    labeled = {contract.CONFIGURATION_VARIABLE: CONFIGURATION.label, contract.ORIGIN_VARIABLE: ORIGIN.label}
+    labeled = {contract.CONFIGURATION_VARIABLE: CONFIGURATION_LABEL, contract.ORIGIN_VARIABLE: ORIGIN_LABEL}
     container = replace(
         task.container,
         env=(*task.container.env, *(f'{name}={{{{index .Service.Labels "{x}"}}}}' for name, x in labeled.items())),
@@ -266,9 +257,7 @@ def build_server_spec(
     )
     spec = _build_service(database, replace(base, labels=labels), task)
     spec = replace(spec, endpoint=specs.EndpointSpec(ports=(port,)))
-    if database.instance.generation:
-        return _with_members(spec, database)
-    return spec if node_id is None else _with_first_node(spec, f"node.id=={node_id}")
+    return _with_members(spec, database) if database.instance.generation else spec
 
 
 def _list_member_addresses(database: Database) -> tuple[MemberAddress, ...]:
@@ -344,13 +333,7 @@ def build_archive_inspection_spec(
     return replace_task(spec, container=container, placement=specs.Placement())
 
 
-def build_archiver_spec(
-    database: Database, references: References, *, avoided_node_id: NodeId | None = None, is_filling: bool = False
-) -> specs.ServiceSpec:
-    """Return the spec of a database's archiver. A new archive isn't created on the node ``avoided_node_id``.
-
-    Anti-affinity would apply in both directions, so the archiver could keep the server from starting.
-    """
+def build_archiver_spec(database: Database, references: References, *, is_filling: bool = False) -> specs.ServiceSpec:
     host, port = get_address(database, is_on_network=True)
     settings = ArchiverSettings(
         name=database.name,
@@ -370,39 +353,7 @@ def build_archiver_spec(
     if is_filling and not database.instance.generation:
         dependency = specs.Dependency(service=database.name, condition=DependencyCondition.HEALTHY)
         spec = replace(spec, depends_on=(dependency,))
-    return spec if avoided_node_id is None else _with_first_node(spec, f"node.id!={avoided_node_id}")
-
-
-def with_archiver_held(spec: specs.ServiceSpec, *, is_held: bool) -> specs.ServiceSpec:
-    """Add or remove ``LOST_ARCHIVE_CONSTRAINT``. The choice of a first node is outdated in both cases."""
-    labels = dict(spec.annotations.labels)
-    outdated = {LOST_ARCHIVE_CONSTRAINT, labels.pop(FIRST_NODE_LABEL, "")}
-    others = tuple(each for each in spec.task.placement.constraints if each not in outdated)
-    placement = replace(spec.task.placement, constraints=(*others, LOST_ARCHIVE_CONSTRAINT) if is_held else others)
-    annotations = replace(spec.annotations, labels=labels)
-    return replace(spec, annotations=annotations, task=replace(spec.task, placement=placement))
-
-
-def with_moved_archive(
-    spec: specs.ServiceSpec, old: str, new: str, avoided_node_id: NodeId | None
-) -> specs.ServiceSpec:
-    """Return a stored archiver's spec with another volume. The mount keeps its options, so it gains no access."""
-    container, labels = spec.task.container, spec.annotations.labels
-    before, after = (_format_path_variable(contract.ARCHIVE_VARIABLE, each, labels) for each in (old, new))
-    container = replace(
-        container,
-        env=tuple(after if each == before else each for each in container.env),
-        mounts=tuple(replace(each, source=new) if each.source == old else each for each in container.mounts),
-    )
-    spec = with_archiver_held(replace_task(spec, container=container), is_held=False)
-    return spec if avoided_node_id is None else _with_first_node(spec, f"node.id!={avoided_node_id}")
-
-
-def _with_first_node(spec: specs.ServiceSpec, constraint: str) -> specs.ServiceSpec:
-    """Add a constraint that the leader removes once the service has run. From then on, its volume determines the node."""
-    annotations = replace(spec.annotations, labels={**spec.annotations.labels, FIRST_NODE_LABEL: constraint})
-    placement = replace(spec.task.placement, constraints=(*spec.task.placement.constraints, constraint))
-    return replace(spec, annotations=annotations, task=replace(spec.task, placement=placement))
+    return spec
 
 
 def _build_service(database: Database, annotations: specs.Annotations, task: specs.TaskSpec) -> specs.ServiceSpec:

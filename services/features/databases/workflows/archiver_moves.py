@@ -15,19 +15,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.databases.core import definitions, history, specs
+from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.archiver_moves import EXPIRY_KIND, MOVE_KIND, ArchiveRequest
 from swarmbus.features.databases.core.placement import can_run_database, list_architectures
-from swarmbus.features.databases.core.service_keys import DEFINITION
 from swarmbus.features.databases.core.task_output import parse_summary
 from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.task_contract import STATUS_FILE, Program
 from swarmbus.features.databases.workflows import downloads, lifecycle, remote_backup, removal
+from swarmbus.features.databases.workflows.records import find_record, update_record
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.remedy import suggest
 from swarmbus.kit.model.status.transient import is_transient
 from swarmbus.kit.model.stored_operations import OperationScope
@@ -47,6 +46,7 @@ class MoveCheckpoint(Value, frozen=True, kw_only=True):
     archive: str = ""
     """The new archive, once the download has finished or failed."""
     avoided_node_id: NodeId | None = None
+    """Unused. The operations of 0.5.0 have it."""
 
 
 class ArchiveSwitch(Value, frozen=True, kw_only=True):
@@ -79,7 +79,7 @@ async def _prepare(context: Context, request: ArchiveRequest, journal: Journal[M
         await downloads.cancel_download(context, saved.download)
         has_copy = False
     # An empty archive gets another name, so that it never finds a part of the download.
-    empty = replace(saved, archive=_name_archive(database), avoided_node_id=avoided)
+    empty = replace(saved, archive=_name_archive(database))
     saved = replace(saved, archive=saved.download) if has_copy else empty
     await journal.save("switching to the new archive", saved, forward_only=True)
 
@@ -105,10 +105,9 @@ async def _switch(context: Context, switch: ArchiveSwitch, journal: Journal[None
     """Give the definition, the archiver, and the job the new archive, unless the move has become unnecessary or unsafe."""
     client, request, saved = context.client, switch.request, switch.prepared
     await journal.save("starting the archiver", None, forward_only=True)
-    server = await lifecycle.find_service(client, request.name)
-    if server is None or (database := definitions.read_database(server)) is None:
+    if (record := await find_record(client, request.name)) is None:
         return
-    if database.instance.archive_volume != saved.archive:
+    if record.spec.instance.archive_volume != saved.archive:
         if not await lifecycle.describe_volume_outage(context, request.volume):
             return
         try:
@@ -116,24 +115,13 @@ async def _switch(context: Context, switch: ArchiveSwitch, journal: Journal[None
         except SwarmError as error:  # A retry would keep the lock, which a user now needs to recover the database.
             journal.warn(f"the archiver was not moved: {error}")
             return
-    now = await fetch_cluster_time(context)
 
-    def with_new_archive(spec: ServiceSpec) -> ServiceSpec:
-        stored = DEFINITION.read(spec)
-        if stored is None or stored.instance.archive_volume != request.volume:
-            return spec
-        terms = history.continue_terms(history.read_terms(stored), saved.archive, now)
-        moved = replace(stored, instance=replace(stored.instance, archive_volume=saved.archive))
-        return DEFINITION.write(spec, history.with_terms(moved, terms))
+    def with_new_archive(database: Database) -> Database:
+        if database.instance.archive_volume != request.volume:
+            return database
+        return replace(database, instance=replace(database.instance, archive_volume=saved.archive))
 
-    if database.instance.archive_volume == request.volume:
-        await client.services.update(server.id, with_new_archive)
-    archiver = await lifecycle.find_archiver(client, database)
-    if archiver is not None and request.volume in definitions.list_mounted_volumes(archiver.spec):
-        await client.services.update(
-            archiver.id,
-            lambda spec: specs.with_moved_archive(spec, request.volume, saved.archive, saved.avoided_node_id),
-        )
+    await update_record(client, request.name, with_new_archive)
     try:
         await remote_backup.move_job(context, await lifecycle.get_database(context, request.name), request.volume)
     except SwarmError as error:

@@ -14,10 +14,10 @@ from swarmbus.features.databases.core import attaching
 from swarmbus.features.databases.core.attaching import Catalog, StackAttachments, list_attached_databases
 from swarmbus.features.databases.core.declarations import NOUN, choose_prefix, parse_prefix
 from swarmbus.features.databases.core.definitions import get_app_secret_name
-from swarmbus.features.databases.core.specs import read_database
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.features.databases.workflows.records import fetch_records
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.apps.app import App, AppChange, AttachmentRequest
 from swarmbus.kit.model.apps.rendering import render_variables
@@ -25,7 +25,7 @@ from swarmbus.kit.model.attachments import Attachment
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.model.stacks import SHARED_LABEL, get_allowed_stack_patterns, matches_any_stack
+from swarmbus.kit.model.stacks import SHARED_LABEL, check_stack_access, get_allowed_stack_patterns
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.operations.admin_only import fetch_admin_only
@@ -57,8 +57,7 @@ async def find_target(context: Context, app: str) -> Target:
             hint = "`swarmctl stack ls` lists the applications"
             raise InvalidArgument.at("APP", "is part of a database, or a one-off task", app, hint)
         return Target(get_stack_name(service), service.name)
-    if (stacks := await context.get_permitted_stacks()) and not matches_any_stack(app, stacks):
-        raise PermissionDenied(f"you have access only to {', '.join(stacks)}, not to stack {app}")
+    check_stack_access(app, await context.get_permitted_stacks())
     return Target(app)
 
 
@@ -170,9 +169,8 @@ async def check_not_preview(context: Context, stack: str, name: str) -> None:
 
 async def fetch_catalog(context: Context) -> Catalog:
     client = context.client
-    databases = filter(None, map(read_database, await client.services.list()))
     return Catalog(
-        databases={each.name: each for each in databases},
+        databases={record.spec.name: record.spec for record in await fetch_records(client)},
         secret_ids={each.name: each.id for each in await client.secrets.list() if not each.superseded_by},
         network_ids={each.name: each.id for each in await client.networks.list()},
     )

@@ -144,7 +144,7 @@ async def make_single(context: Context, database: Database, base: Database) -> D
         await lifecycle.apply_database(context, stopped, base=current)
         server = await context.client.services.get(database.name)
         await lifecycle.wait_until_stopped(context, database.name)
-        if not definitions.parse_database(server.spec).is_stopped:
+        if not definitions.is_scaled_down(server):
             continue
         if not await _has_every_commit(context, stopped):
             context.output.print_to_stderr(
@@ -189,8 +189,7 @@ async def _has_every_commit(context: Context, database: Database) -> bool:
     if lease.last_holder_slot:
         return lease.last_holder_slot == FIRST_SLOT
     # Either the members have never worked, or a cluster restore or a promotion has emptied the lease.
-    server = await context.client.services.get(database.name)
-    if definitions.read_origin(server.spec) is not None:
+    if await lifecycle.has_origin(context, database.name):
         return True
     return await _inspect_first_volume(context, database, Program.DESCRIBE_SEED) == "true"
 

@@ -15,6 +15,7 @@ from swarmbus.features.databases.core.specs import build_configuration
 from swarmbus.features.databases.records import Database, EmptyOrigin, Engine
 from swarmbus.features.databases.workflows import availability, lifecycle, operations, remote_backup, removal
 from swarmbus.features.databases.workflows.configuration import restore_configuration
+from swarmbus.features.databases.workflows.records import find_record
 from swarmbus.features.databases.workflows.runtimes import Images, keeps_newer_runtime
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.status.transient import is_lasting
@@ -53,12 +54,12 @@ async def upload_change(context: Context, change: Change) -> Change:
     """Upload the runtimes that a change needs, and return it with their images."""
     database, images = change.database, Images()
     await operations.check_idle(context, database.name)
-    server = await context.client.services.get(database.name)
+    record = await lifecycle.get_record(context, database.name)
     needs_image = change.refreshes_runtime or (change.converts and definitions.is_converting(database))
-    if needs_image and not change.allows_downgrade and await keeps_newer_runtime(context, database, server):
+    if needs_image and not change.allows_downgrade and await keeps_newer_runtime(context, record):
         needs_image, change = False, replace(change, refreshes_runtime=False)
     gains_archive = not definitions.has_same_volumes(change.base.instance, database.instance)
-    if needs_image or gains_archive or change.allows_downgrade or definitions.find_source_mount(server.spec):
+    if needs_image or gains_archive or change.allows_downgrade:
         images |= await operations.upload_server_image(context, database)
     is_new_job = database.remote_backup != change.base.remote_backup
     images |= await operations.upload_job_image(context, database, is_required=is_new_job)
@@ -76,12 +77,12 @@ async def _create(context: Context, creation: Creation, journal: Journal[None]) 
 
 async def _undo_creation(context: Context, creation: Creation, journal: Journal[None]) -> None:
     new = creation.database
-    server = await lifecycle.find_service(context.client, new.name)
-    if server is None or definitions.read_origin(server.spec) or definitions.is_being_removed(server):
+    record = await find_record(context.client, new.name)
+    if record is None or record.status.origin is not None or record.status.is_removing:
         await removal.discard_database(context, new)
-    elif (stored := definitions.read_database(server)) is not None and stored.instance == new.instance:
+    elif record.spec.instance == new.instance:
         journal.warn(f"{new.name} remains, because its server has run: `swarmctl db rm {new.name}` deletes it")
-        await _complete_objects(context, stored, journal)
+        await _complete_objects(context, record.spec, journal)
 
 
 async def _change(context: Context, change: Change, journal: Journal[Database]) -> Database:

@@ -14,11 +14,11 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.databases.core.definitions import read_database
 from swarmbus.features.databases.core.specs import build_configuration
 from swarmbus.features.databases.previous_release import explain_configuration_failure
 from swarmbus.features.databases.records import Configuration, Database
 from swarmbus.features.databases.task_contract import PROGRAM, UNRECOVERABLE_EXIT_CODE, ConfigurationChange, Program
+from swarmbus.features.databases.workflows.records import find_record
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.objects import Task
 from swarmbus.kit.model.states import TaskState
@@ -88,8 +88,8 @@ async def reconfigure(
         yield
     except SwarmError:
         with suppress(SwarmError):
-            if stored := read_database(await client.services.get(new.name)):
-                await send_configuration(context, stored)
+            if stored := await find_record(client, new.name):
+                await send_configuration(context, stored.spec)
         raise
     after, tasks = await client.services.get(new.name), await _list_active_tasks(client, new.name)
     is_missed = any(each.id not in reached and each.spec_version <= before.spec_version for each in tasks)
@@ -110,10 +110,10 @@ async def check_configuration(context: Context, name: str) -> None:
     """Raise FailedPrecondition if a server that has started can't apply its roles or its settings."""
     sent = Configuration()
     # Another command can change the definition during a request, which would then undo that change.
-    while database := read_database(await context.client.services.get(name)):
-        if (wanted := _select_reloaded(database)) == sent:
+    while record := await find_record(context.client, name):
+        if (wanted := _select_reloaded(record.spec)) == sent:
             return
-        await send_configuration(context, database)
+        await send_configuration(context, record.spec)
         sent = wanted
 
 

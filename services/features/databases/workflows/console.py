@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 
 from swarmbus.features.databases.core.attaching import list_attached_databases
 from swarmbus.features.databases.core.console import build_console_command, build_console_spec, find_attached_engine
-from swarmbus.features.databases.core.definitions import read_database
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import PROGRAM, RUNTIME, Program
 from swarmbus.features.databases.workflows import lifecycle
+from swarmbus.features.databases.workflows.records import find_record
 from swarmbus.features.databases.workflows.runtimes import ensure_runtime_image
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.model.ids import TaskId
@@ -32,17 +32,16 @@ async def open_console(context: Context, name: str) -> AsyncIterator[tuple[TaskI
     An operator can't run commands in an unconfined server, and gets a one-off task with the application's login.
     """
     services = await context.client.services.list() if await context.is_operator() else ()
-    server = next((each for each in services if each.name == name), None)
-    database = None if server is None else read_database(server)
-    client = None if database and database.is_confined else _find_client(services, name)
+    record = await find_record(context.client, name) if services else None
+    client = None if record and record.spec.is_confined else _find_client(services, name)
     if client is None:
         task = await lifecycle.find_server_task(context, await lifecycle.get_database(context, name))
         yield task.id, (*PROGRAM, Program.SQL.value)
         return
     stack = get_stack_name(client)
-    if server and database:
-        await lifecycle.find_server_task(context, database)  # Raises the reason that the server isn't running.
-        engine, image = database.engine, server.spec.task.container.image
+    if record is not None:
+        await lifecycle.find_server_task(context, record.spec)  # Raises the reason that the server isn't running.
+        engine, image = record.spec.engine, record.runtime.image
     else:
         engine = find_attached_engine(client.spec, name)
         image = await ensure_runtime_image(context, {RUNTIME: (engine, ENGINE_VERSIONS[engine][0])}, stack)

@@ -1,12 +1,7 @@
-"""Creates and changes the objects of a database, and waits for them. Every other workflow builds on these steps.
+"""Prepares the changes to a database, and waits for them. Every other workflow builds on these steps.
 
-Invariants:
-
-- Each step can be repeated after an interruption.
-- An instance gets its origin only in the write that gives it to a server. A repeated step never adds the origin again.
-- An archiver never runs while its name belongs to another instance's server.
-- Data that a confined server has written is never opened by one that isn't confined, because it can contain code.
-- An admin's command never gives a server a secret or a network that an operator may have prepared.
+The leader validates a change, and derives the services (``core/admission.py``). Each step here can be repeated after an
+interruption.
 """
 
 from __future__ import annotations
@@ -20,13 +15,21 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
-from swarmbus.features.databases.core import definitions, history, specs, task_output
+from swarmbus.features.databases.core import definitions, specs, task_output
 from swarmbus.features.databases.core.concurrent_changes import merge_settings
-from swarmbus.features.databases.core.definitions import get_archiver_name, has_archiver, is_member, read_database
+from swarmbus.features.databases.core.definitions import get_archiver_name, has_archiver, is_member
 from swarmbus.features.databases.core.member_volumes import SEED_SLOT
-from swarmbus.features.databases.core.placement import can_run_database, list_architectures
-from swarmbus.features.databases.core.service_keys import DEFINITION
-from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine, Instance, Origin, UpgradeOrigin
+from swarmbus.features.databases.messages import UpdateDatabaseRequest
+from swarmbus.features.databases.objects import DEFINITION_LABEL
+from swarmbus.features.databases.records import (
+    MEMBERS,
+    Database,
+    DatabaseRecord,
+    EmptyOrigin,
+    Engine,
+    Instance,
+    Origin,
+)
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.features.databases.task_contract import (
     ARCHIVE_FACT,
@@ -35,14 +38,20 @@ from swarmbus.features.databases.task_contract import (
     STATUS_FILE,
     STOP_GRACE_PERIOD_S,
     UNRECOVERABLE_EXIT_CODE,
-    Period,
     Program,
 )
 from swarmbus.features.databases.workflows.configuration import prepare_configuration, reconfigure
-from swarmbus.features.databases.workflows.runtimes import ensure_database_image, keeps_newer_runtime
+from swarmbus.features.databases.workflows.records import (
+    CONFLICTS_MAX,
+    build_conflict_error,
+    fetch_records,
+    find_record,
+    send_update,
+    update_record,
+)
+from swarmbus.features.databases.workflows.runtimes import ensure_database_runtime, keeps_newer_runtime
 from swarmbus.kit.convergence.verdicts import build_timeout_error, build_wait_error
 from swarmbus.kit.errors import (
-    AlreadyExists,
     Conflict,
     FailedPrecondition,
     InvalidArgument,
@@ -54,14 +63,12 @@ from swarmbus.kit.errors import (
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_task_serving
-from swarmbus.kit.model.networking.network_drivers import choose_stack_network_driver, is_overlay
+from swarmbus.kit.model.networking.network_drivers import choose_stack_network_driver
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
-from swarmbus.kit.model.objects import Network, Secret, Service, Task
-from swarmbus.kit.model.port_protections import list_removed_protections
-from swarmbus.kit.model.spec_edits import replace_labels, replace_task
-from swarmbus.kit.model.specs import Replicated, SecretSpec, ServiceSpec
-from swarmbus.kit.model.states import TaskState, UpdateState
+from swarmbus.kit.model.objects import Secret, Service, Task
+from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import STEADY_S
 from swarmbus.kit.model.status.progress import IDLE_S, Progress, Stage
 from swarmbus.kit.model.status.volume_availability import (
@@ -72,20 +79,18 @@ from swarmbus.kit.model.status.volume_availability import (
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.typed_data.node_reports import has_capability
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
-from swarmbus.kit.model.workloads.confinement import CONFINEMENT_REQUIREMENTS, is_confined
-from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
+from swarmbus.kit.model.workloads.confinement import CONFINEMENT_REQUIREMENTS
 from swarmbus.kit.runtime.polling import Poll
-from swarmbus.operations.context import Context, fetch_cluster_time
+from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import find_pinned_copy, list_volume_copies
 from swarmbus.operations.task_replacements import explain_failed_start
 
 POLL_S: Final = 0.1
 PLACEMENT_WAIT_S: Final = 30.0
-"""The time that a new server gets to be assigned a node, before its archiver is placed without regard to it."""
+"""The time that a new server gets to be assigned a node."""
 STOP_WAIT_S: Final = STOP_GRACE_PERIOD_S + 60.0
 FAILOVER_WAIT_S: Final = 3.0 * LEASE_S
 """The time that the members get to elect a primary."""
-_CONFLICTS_MAX: Final = 10
 _LOG_LINES: Final = 5
 
 
@@ -94,16 +99,30 @@ _LOG_LINES: Final = 5
 
 async def list_databases(context: Context) -> tuple[Database, ...]:
     """Return the databases that the user can see, sorted by name."""
-    services = await context.client.services.list(Filters(labels={DEFINITION.label: ""}))
-    return tuple(filter(None, map(read_database, services)))
+    return tuple(record.spec for record in await fetch_records(context.client))
+
+
+async def get_record(context: Context, name: str) -> DatabaseRecord:
+    """Return a database by its exact name. Raises NotFound, or FailedPrecondition if the service is something else."""
+    if (record := await find_record(context.client, name)) is not None:
+        return record
+    if (service := await find_service(context.client, name)) is None:
+        raise NotFound(f"database {name!r} not found", hint="run `swarmctl db ls` to list the databases")
+    # Another command may have created both since the first request.
+    if (record := await find_record(context.client, name)) is not None:
+        return record
+    hint = f"see `swarmctl why {name}`" if DEFINITION_LABEL in service.spec.annotations.labels else ""
+    raise FailedPrecondition(f"service {name} is not a managed database", hint=hint)
 
 
 async def get_database(context: Context, name: str) -> Database:
-    """Return a database by its exact name. Raises NotFound, or FailedPrecondition if the service is something else."""
-    server = await find_service(context.client, name)
-    if server is None:
-        raise NotFound(f"database {name!r} not found", hint="run `swarmctl db ls` to list the databases")
-    return _parse_server(server)
+    return (await get_record(context, name)).spec
+
+
+async def has_origin(context: Context, name: str) -> bool:
+    """Return whether a database exists, and its server has never run."""
+    record = await find_record(context.client, name)
+    return record is not None and record.status.origin is not None
 
 
 async def reread_database(context: Context, database: Database) -> Database:
@@ -116,8 +135,9 @@ async def reread_database(context: Context, database: Database) -> Database:
 
 async def find_database(context: Context, name: str) -> Database | None:
     """Like ``get_database``, but return None if no service has the name."""
-    server = await find_service(context.client, name)
-    return None if server is None else _parse_server(server)
+    with suppress(NotFound):
+        return await get_database(context, name)
+    return None
 
 
 async def find_service(client: Client, name: str) -> Service | None:
@@ -161,18 +181,6 @@ async def describe_member_outage(context: Context, *volumes: str) -> str:
     return ""
 
 
-def _parse_server(server: Service) -> Database:
-    try:
-        return definitions.parse_database(server.spec)
-    except definitions.InvalidDefinition as reason:
-        error = FailedPrecondition(f"service {server.name} {reason}")
-        if DEFINITION.is_set(server.spec):
-            error.add_note(
-                f"if `swarmctl service update` changed it, undo that change: see `swarmctl history {server.name}`"
-            )
-        raise error from None
-
-
 # -- creating and changing
 
 
@@ -209,7 +217,7 @@ async def new_database(
     confine = confine or (source is not None and source.is_confined) or await context.is_operator()
     if stack and (source is None or source.stack != stack):
         # A confined application doesn't count, or its operators could delete an admin's database and its backups.
-        databases = filter(None, map(definitions.read_database, services))
+        databases = await list_databases(context)
         confine = confine or any(each.stack == stack and each.is_confined for each in databases)
     if confine and not any(has_capability(each, NodeCapability.CONFINEMENT) for each in nodes):
         raise FailedPrecondition(
@@ -278,23 +286,21 @@ async def apply_database(
     replaces: Instance | None = None,
     base: Database | None = None,
     version: int | None = None,
-) -> bool:
-    """Create or update a database's objects, and return whether a service changed. ``wait_until_ready`` waits for them.
+) -> None:
+    """Create or update a database and its objects. ``wait_until_ready`` waits for them.
 
-    ``origin`` and ``server_node`` apply only if the server doesn't have this instance yet. If it has other data, that
-    must be the instance ``replaces``, whose server and archiver are stopped first, and whose volumes remain. A server
-    keeps its minor version unless ``refresh_runtime`` is set, and a newer one unless ``allows_downgrade`` is set too. For
-    a stopped database, the call returns after the server has exited.
+    ``origin`` applies only if the database doesn't have this instance yet. If it has other data, that must be the instance
+    ``replaces``, which is stopped first, and whose volumes remain. A server keeps its minor version unless
+    ``refresh_runtime`` is set, and a newer one unless ``allows_downgrade`` is set too. For a stopped database, the call
+    returns after the server has exited.
 
     ``base`` is the definition from which the caller derived this one. Settings that another command has changed since
     then are kept. With ``version``, the server's service must not have changed at all.
 
     A new generation of the same data also needs ``replaces``, but stops nothing first.
     """
-    client = context.client
-    server = await find_service(client, database.name)
-    current = None if server is None else _parse_server(server)
-    # Existing data keeps its extensions. ``check_settings`` checks those that a user adds.
+    record = await find_record(context.client, database.name)
+    current = None if record is None else record.spec
     reject(specs.find_database_problems(database, current if isinstance(origin, EmptyOrigin) else database))
     # A definition that was read before a promotion or a conversion would bring the replaced data back.
     if (
@@ -309,130 +315,80 @@ async def apply_database(
     database = prepare_configuration(database, current)
     if base is not None and current is not None:
         database = merge_settings(base, database, current)
-    await _check_change(context, database, origin, server, current)
-    has_instance = current is not None and definitions.has_same_volumes(current.instance, database.instance)
-    if server is not None and has_instance:
-        origin = definitions.read_origin(server.spec)
-        if refresh_runtime and not allows_downgrade:
-            refresh_runtime = not await keeps_newer_runtime(context, database, server)
-    # A server with a source mount may also have the previous major version in its image.
-    if (
-        server is not None
-        and has_instance
-        and not refresh_runtime
-        and (origin or not definitions.find_source_mount(server.spec))
-    ):
-        image, architectures = server.spec.task.container.image, list_architectures(server.spec)
-    else:
-        image, architectures = await ensure_database_image(context, database, origin)
-    references = await ensure_references(context, database, server, image, architectures)
-    periods = await _fetch_last_periods(context, current, database)
-    if current is not None and not has_instance:
-        for name in (current.name, get_archiver_name(current.name)):
-            await stop_service(context, name)
-    database, is_changed = await _apply_server(
-        context, database, current, references, origin, server_node, version, periods
+    runtime = None
+    if record is not None and definitions.has_same_volumes(record.spec.instance, database.instance):
+        origin = record.status.origin
+        if not refresh_runtime or (not allows_downgrade and await keeps_newer_runtime(context, record)):
+            runtime = record.runtime
+    runtime = runtime or await ensure_database_runtime(context, database, origin)
+    await ensure_secrets_and_network(context, database)
+    if current is not None and current.instance.data_volume != database.instance.data_volume:
+        await stop_database(context, current)
+    request = UpdateDatabaseRequest(
+        database=database,
+        server_version=version,
+        runtime=runtime,
+        origin=origin,
+        server_node_id=server_node,
+        periods=await _fetch_last_periods(context, current) if current and database.is_stopped else (),
     )
+    await _store_merged(context, request, current)
     if database.is_stopped:
-        await wait_until_stopped(context, database.name)  # The archiver must receive the server's last commits.
-    if has_archiver(database):
-        if isinstance(origin, UpgradeOrigin):
-            image, architectures = await ensure_database_image(context, database, None)
-            references = replace(references, image=image, architectures=architectures)
-        is_changed |= await apply_archiver(context, database, references)
-    return is_changed
+        await wait_until_stopped(context, database.name)
 
 
-async def ensure_references(
-    context: Context, database: Database, server: Service | None, image: str, architectures: tuple[str, ...]
-) -> specs.References:
-    return specs.References(
-        image=image,
-        architectures=architectures,
-        secret_ids={
-            name: (await _ensure_secret(context, database, name, server)).id
-            for name in specs.list_secret_files(database)
-        },
-        network_id=(await _ensure_network(context, database, server)).id if database.has_network else None,
-    )
+async def _store_merged(context: Context, request: UpdateDatabaseRequest, replaced: Database | None) -> None:
+    """Store a definition, with the settings that other commands have changed while the runtime was uploaded."""
+    database = request.database
+    for _ in range(CONFLICTS_MAX):
+        record = await find_record(context.client, database.name)
+        current = None if record is None else record.spec
+        if (current and current.instance) not in (database.instance, replaced and replaced.instance):
+            break
+        merged = database if current is None or replaced is None else merge_settings(replaced, database, current)
+        with suppress(Conflict):
+            async with reconfigure(context, current, merged):
+                return await send_update(context.client, replace(request, database=merged, base=current))
+        if request.server_version is not None:
+            break
+    raise build_conflict_error(database.name)
+
+
+async def stop_database(context: Context, database: Database) -> None:
+    """Stop a database without any other change, and wait until its server and its archiver have exited."""
+
+    def stop(current: Database) -> Database:
+        if current.instance.data_volume != database.instance.data_volume:
+            raise Conflict(f"another command has given database {database.name} other data: check it, and try again")
+        return replace(current, is_stopped=True)
+
+    await update_record(context.client, database.name, stop, periods=await _fetch_last_periods(context, database))
+    for name in (database.name, get_archiver_name(database.name)):
+        await wait_until_stopped(context, name)
+
+
+async def ensure_secrets_and_network(context: Context, database: Database) -> None:
+    """Create those that are missing. The leader checks that the database may use the others."""
+    client, is_admin = context.client, not await context.is_operator()
+
+    def annotate(name: str) -> Annotations:
+        annotations = specs.build_annotations(database, name)
+        return specs.with_admin_label(annotations) if is_admin else annotations
+
+    for name in specs.list_secret_files(database):
+        if await _find_secret(client, name) is None:
+            await client.secrets.create(SecretSpec(annotations=annotate(name), data=secrets.token_hex(24).encode()))
+    network = definitions.get_network_name(database.name)
+    if database.has_network and not await client.networks.list(Filters(names=(network,))):
+        await client.networks.create(replace(specs.build_network_spec(database), annotations=annotate(network)))
 
 
 def _identify_data(instance: Instance) -> tuple[str, ...]:
     return instance.data_volume, instance.generation, instance.former_generation
 
 
-async def _check_change(
-    context: Context, database: Database, origin: Origin | None, server: Service | None, current: Database | None
-) -> None:
-    """Raise an error if a definition could endanger data, or give a user's data or code more privileges."""
-    name, data = database.name, database.instance.data_volume
-    if server is not None and definitions.is_being_removed(server):
-        raise FailedPrecondition(f"database {name} is partly removed: run `swarmctl db rm {name}` to finish")
-    if current is not None and (current.engine, current.stack) != (database.engine, database.stack):
-        raise FailedPrecondition(f"cannot change the engine or the stack of database {name}")
-    if database.remote_backup != (current and current.remote_backup) and not await context.is_admin():
-        raise PermissionDenied("only admins can choose where backups are stored: ask an admin")
-    volumes = {*definitions.list_instance_volumes(database.instance), definitions.get_source_volume(origin)}
-    for service in await context.client.services.list():
-        mounted = volumes.intersection(definitions.list_mounted_volumes(service.spec))
-        is_own = service.name in {name, get_archiver_name(name)}
-        if is_own and not is_member(service, database):
-            raise AlreadyExists(f"cannot create database {name}: service {service.name} exists, and is not part of it")
-        if (mounted or is_own) and is_confined(service.spec.task) and not database.is_confined:
-            raise FailedPrecondition(
-                f"database {name} must be confined, because the confined {service.name} has its data"
-            )
-        other = None if is_own else read_database(service)
-        if other is not None and other.instance.data_volume == data and not (other.is_stopped or database.is_stopped):
-            raise FailedPrecondition(
-                f"database {other.name} runs on volume {data}: run `swarmctl db stop {other.name}`"
-            )
-
-
-async def _ensure_secret(context: Context, database: Database, name: str, server: Service | None) -> Secret:
-    found, is_admin = await _find_secret(context.client, name), not await context.is_operator()
-    if found is None:
-        annotations = specs.build_annotations(database, name)
-        annotations = specs.with_admin_label(annotations) if is_admin else annotations
-        password = secrets.token_hex(24).encode()
-        return await context.client.secrets.create(SecretSpec(annotations=annotations, data=password))
-    is_used = server is not None and any(each.secret_name == name for each in server.spec.task.container.secrets)
-    if not definitions.can_adopt(found, database, is_admin=is_admin and not is_used):
-        raise _build_adoption_error("secret", found, database)
-    return found
-
-
 async def _find_secret(client: Client, name: str) -> Secret | None:
     return next((x for x in await client.secrets.list(Filters(names=(name,))) if x.superseded_by is None), None)
-
-
-async def _ensure_network(context: Context, database: Database, server: Service | None) -> Network:
-    spec, is_admin = specs.build_network_spec(database), not await context.is_operator()
-    found = next(iter(await context.client.networks.list(Filters(names=(spec.annotations.name,)))), None)
-    if found is None:
-        annotations = specs.with_admin_label(spec.annotations) if is_admin else spec.annotations
-        return await context.client.networks.create(replace(spec, annotations=annotations))
-    is_used = server is not None and any(each.target == found.id for each in server.spec.task.networks)
-    if not (definitions.can_adopt(found, database, is_admin=is_admin and not is_used) and is_overlay(found)):
-        raise _build_adoption_error("network", found, database)
-    # The leader has checked the alias only against the names on the server's current networks.
-    if server is not None and database.declared_as and not is_used:
-        raise FailedPrecondition(
-            f"service {server.name} has left the network {found.name}",
-            hint=f"undo that change: see `swarmctl history {server.name}`",
-        )
-    return found
-
-
-def _build_adoption_error(noun: str, found: Secret | Network, database: Database) -> AlreadyExists:
-    if not is_member(found, database):
-        return AlreadyExists(
-            f"{noun} {found.name} exists, and is not part of database {database.name}: choose another name"
-        )
-    return AlreadyExists(
-        f"{noun} {found.name} exists, and an operator may have created or changed it",
-        hint=f"run `swarmctl {noun} rm {found.name}`, or choose another name",
-    )
 
 
 async def can_continue(context: Context, database: Database) -> bool:
@@ -443,96 +399,14 @@ async def can_continue(context: Context, database: Database) -> bool:
     return secret is not None and definitions.is_from_admin(secret)
 
 
-async def _apply_server(
-    context: Context,
-    database: Database,
-    replaced: Database | None,
-    references: specs.References,
-    origin: Origin | None,
-    node_id: NodeId | None,
-    version: int | None,
-    periods: Sequence[Period],
-) -> tuple[Database, bool]:
-    """Store the server's spec. Returns the stored definition, and whether the spec changed.
-
-    The write conflicts if the leader has removed the origin since it was read.
-    """
-    for _ in range(_CONFLICTS_MAX):
-        server = await find_service(context.client, database.name)
-        current = None if server is None else _parse_server(server)
-        stored = None if current is None else current.instance
-        # While the runtime was uploaded, another command may have created the database, or given it other data.
-        if stored not in (database.instance, replaced and replaced.instance):
-            break
-        if version is not None and (server is None or server.meta.version != version):
-            break
-        if server is not None and stored is not None and definitions.has_same_volumes(stored, database.instance):
-            origin = definitions.read_origin(server.spec)
-        merged = database if current is None or replaced is None else merge_settings(replaced, database, current)
-        merged = await _with_terms(context, merged, current, periods)
-        spec = specs.build_server_spec(merged, references, origin, node_id=None if origin is None else node_id)
-        with suppress(Conflict):
-            async with reconfigure(context, current, merged):
-                return merged, await store_service(context.client, server, spec)
-    raise Conflict(f"database {database.name} is being changed by another command: try again")
-
-
-async def _fetch_last_periods(context: Context, current: Database | None, database: Database) -> tuple[Period, ...]:
-    """Return the periods of an archiver, if the new definition stops it or gives it another archive."""
-    if current is None or not (
-        database.is_stopped or current.instance.archive_volume != database.instance.archive_volume
-    ):
-        return ()
+async def _fetch_last_periods(context: Context, database: Database) -> tuple[tuple[float, float], ...]:
+    """Return the periods that a running archiver reports."""
     with suppress(SwarmError):
-        if not current.is_stopped and (archiver := await find_archiver(context.client, current)):
+        if not database.is_stopped and (archiver := await find_archiver(context.client, database)):
             for each in await context.client.services.status_reports(archiver.id):
-                return task_output.parse_summary(each.report.facts.get(ARCHIVE_FACT, ""), archiver.name).periods
+                summary = task_output.parse_summary(each.report.facts.get(ARCHIVE_FACT, ""), archiver.name)
+                return tuple((period.start, period.end) for period in summary.periods)
     return ()
-
-
-async def _with_terms(
-    context: Context, database: Database, current: Database | None, periods: Sequence[Period]
-) -> Database:
-    terms = () if current is None else history.read_terms(current, await context.client.services.list())
-    volume = history.get_backed_up_volume(database)
-    now = await fetch_cluster_time(context) if terms and terms[-1].volume != volume else 0.0
-    return history.with_terms(database, history.continue_terms(history.record_periods(terms, periods), volume, now))
-
-
-async def apply_archiver(context: Context, database: Database, references: specs.References) -> bool:
-    avoided = None
-    if not database.is_stopped and await find_volume_node(context, database.instance.archive_volume) is None:
-        eligible = [
-            each.id for each in await context.list_nodes() if can_run_database(each, database, references.architectures)
-        ]
-        avoided = await wait_for_server_node(context, database) if len(eligible) > 1 else None
-    server = await find_service(context.client, database.name)
-    is_filling = server is not None and bool(definitions.find_source_mount(server.spec))
-    spec = specs.build_archiver_spec(database, references, avoided_node_id=avoided, is_filling=is_filling)
-    for _ in range(_CONFLICTS_MAX):
-        with suppress(Conflict):
-            return await store_service(context.client, await find_archiver(context.client, database), spec)
-    raise Conflict(f"database {database.name} is being changed by another command: try again")
-
-
-async def store_service(client: Client, stored: Service | None, spec: ServiceSpec) -> bool:
-    if stored is None:
-        await client.services.create(spec)
-        return True
-    spec = replace_task(spec, force_update=stored.spec.task.force_update)
-    has_same_data = definitions.list_mounted_volumes(stored.spec)[:1] == definitions.list_mounted_volumes(spec)[:1]
-    if has_same_data and (versions := stored.spec.annotations.labels.get(RELOADED_SECRET_LABEL)):
-        labels = {**spec.annotations.labels, RELOADED_SECRET_LABEL: versions}
-        spec = replace_labels(spec, labels)
-    # Storing the same spec resumes the update of members that a failure has paused.
-    is_paused = stored.update_status is not None and stored.update_status.state is UpdateState.PAUSED
-    if spec != stored.spec or is_paused:
-        # The loopback address follows the database's setting ``public``. Any other protection is a user's.
-        removed = {(each.option, each.value) for each in list_removed_protections(stored.spec, spec)}
-        await client.services.put(
-            stored.id, stored.meta.version, spec, drop_settings=removed == {("address", specs.LOOPBACK)}
-        )
-    return spec != stored.spec
 
 
 async def wait_for_server_node(context: Context, database: Database) -> NodeId | None:
@@ -544,14 +418,6 @@ async def wait_for_server_node(context: Context, database: Database) -> NodeId |
 
 
 # -- waiting
-
-
-async def stop_service(context: Context, name: str) -> None:
-    """Scale a service to zero if it exists, and wait until its tasks have exited."""
-    service = await find_service(context.client, name)
-    if service is not None and service.spec.mode != Replicated(replicas=0):
-        await context.client.services.scale(service.id, 0)
-    await wait_until_stopped(context, name)
 
 
 async def wait_until_stopped(context: Context, name: str) -> None:
@@ -579,7 +445,7 @@ async def wait_until_ready(context: Context, database: Database, *, timeout_s: f
     await wait_for_service(context, database.name, timeout_s=timeout_s)
     server = await find_service(context.client, database.name)
     if server is not None and definitions.find_source_mount(server.spec):
-        stored = _parse_server(server)
+        stored = await get_database(context, database.name)
         await apply_database(context, stored, base=stored)
         await wait_for_service(context, database.name, timeout_s=timeout_s)
 
@@ -593,7 +459,7 @@ async def _wait_for_primary(context: Context, database: Database, timeout_s: flo
         except FailedPrecondition as error:
             failure = error
             with suppress(SwarmError):
-                is_new = definitions.read_origin((await context.client.services.get(database.name)).spec) is not None
+                is_new = await has_origin(context, database.name)
                 seeds = (each for each in await context.client.services.tasks(database.name) if each.slot == SEED_SLOT)
                 if is_new and any(each.attempt or each.status.state.terminal for each in seeds):
                     return error  # No other member can create the data.

@@ -132,7 +132,8 @@ async def run_update(
 ) -> Database:
     """Store a database's new settings and the locked minor version. ``finish_change`` is the next step."""
     await operations.check_idle(context, name)
-    existing = await lifecycle.get_database(context, name)
+    record = await lifecycle.get_record(context, name)
+    existing = record.spec
     database = settings.apply(existing)
     await check_settings(context, database, existing)
     if database.history_days < existing.history_days:
@@ -143,8 +144,7 @@ async def run_update(
             f"the file of stack {existing.stack} declares {name}, so its next deployment can revert this change",
         )
     # A new alias or library restarts the server, which a user who changes only a setting doesn't expect.
-    server = await context.client.services.get(existing.name)
-    refreshes = settings == Settings() or bool(find_update(existing, server, await fetch_stored_locks(context)))
+    refreshes = settings == Settings() or bool(find_update(record, await fetch_stored_locks(context)))
     if existing.lacks_host_name and settings == Settings():
         database = replace(database, lacks_host_name=False)
         context.output.print_to_stderr(

@@ -118,9 +118,9 @@ async def wait_until_filled(context: Context, database: Database) -> None:
     """Wait until a new server has run. A service also counts as converged while it waits for a node that is down."""
     while True:
         await lifecycle.wait_for_service(context, database.name)
-        server = await context.client.services.get(database.name)
-        if definitions.parse_database(server.spec).is_stopped:
+        record = await lifecycle.get_record(context, database.name)
+        if record.spec.is_stopped:
             raise FailedPrecondition(f"another command has stopped {database.name}")
-        if definitions.read_origin(server.spec) is None and await lifecycle.list_members(context, database):
+        if record.status.origin is None and await lifecycle.list_members(context, database):
             return
         await asyncio.sleep(10 * lifecycle.POLL_S)

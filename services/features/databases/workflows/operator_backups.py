@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from swarmbus.features.databases.core.operator_backups import JOB_KIND, JobRequest
-from swarmbus.features.databases.core.service_keys import DEFINITION
+from swarmbus.features.databases.objects import DEFINITION_LABEL
 from swarmbus.features.databases.workflows import lifecycle, remote_backup
+from swarmbus.features.databases.workflows.records import find_record
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks, resolve_database_image, reuse_images
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.users import UserRole
@@ -21,7 +22,8 @@ _TIMEOUT_S: Final = 1800.0
 
 async def _update_job(context: Context, request: JobRequest, _: Journal[None]) -> None:
     server = await lifecycle.find_service(context.client, request.name)
-    if server is None or not DEFINITION.is_set(server.spec):
+    has_label = server is not None and DEFINITION_LABEL in server.spec.annotations.labels
+    if not has_label and await find_record(context.client, request.name) is None:
         await remote_backup.remove_backups(context, request.name)
         return
     database = await lifecycle.get_database(context, request.name)

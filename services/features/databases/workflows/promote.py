@@ -307,14 +307,13 @@ async def choose_unused_name(context: Context, source: Database, suffix: str) ->
 
 async def _check_candidate(context: Context, candidate: Database, old: Database) -> None:
     services = await context.client.services.list()
-    server = next(each for each in services if each.name == candidate.name)
     clients = [each.name for each in definitions.list_attached_services(services, candidate)]
     reasons: Iterable[tuple[object, str]] = (
         (candidate.engine is not old.engine, f"it is {candidate.engine}, and {old.name} is {old.engine}"),
         (candidate.stack != old.stack, f"it is not in the same stack as {old.name}"),
         (candidate.is_preview, "it belongs to a preview"),
         (candidate.is_confined and not old.is_confined, f"it is confined, and {old.name} is not"),
-        (definitions.read_origin(server.spec), "its server has never run"),
+        (await lifecycle.has_origin(context, candidate.name), "its server has never run"),
         (clients, f"its URL would stop working for {', '.join(clients)}: run `swarmctl db detach` first"),
     )
     reason = next((text for applies, text in reasons if applies), "")

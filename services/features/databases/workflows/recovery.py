@@ -1,7 +1,7 @@
 """Recreates a database of a lost cluster under its own name, service IDs, port, and secrets.
 
-The steps are: store the stopped server; download the copy; start the server, which restores it; restart the server
-without the download; and add the archiver and the standbys. Each step follows from the stored server, so all can repeat.
+The steps are: store the stopped database; download the copy; start the server, which restores it; restart the server
+without the download; and add the standbys. Each step follows from the stored record, so all can repeat.
 
 Invariants:
 
@@ -20,22 +20,30 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup import split_into_batches
-from swarmbus.features.databases.core import definitions, specs
-from swarmbus.features.databases.core.placement import check_high_availability, list_architectures
+from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.core.recovery_points import RecoveryPoint, define_recovered, map_runtimes
-from swarmbus.features.databases.records import ArchiveOrigin, Database, EmptyOrigin, Engine, Origin
+from swarmbus.features.databases.messages import UpdateDatabaseRequest
+from swarmbus.features.databases.records import (
+    ArchiveOrigin,
+    Database,
+    DatabaseRecord,
+    EmptyOrigin,
+    Engine,
+    Origin,
+    Runtime,
+)
 from swarmbus.features.databases.task_contract import UNRECOVERABLE_EXIT_CODE
 from swarmbus.features.databases.workflows import downloads, lifecycle, operations, remote_backup, removal
 from swarmbus.features.databases.workflows.differences import inspect_copy
 from swarmbus.features.databases.workflows.downloads import Download
+from swarmbus.features.databases.workflows.records import find_record, send_update
 from swarmbus.features.databases.workflows.restore import read_restored_time
 from swarmbus.features.databases.workflows.restore_sources import resolve_fork
 from swarmbus.features.databases.workflows.runtimes import reuse_images
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, SwarmError
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, Service
-from swarmbus.kit.model.spec_edits import replace_task
-from swarmbus.kit.model.specs import Resources, ServiceSpec
 from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
@@ -50,10 +58,15 @@ _TOKEN_LENGTH: Final = 8
 
 
 class SavedDatabase(NamedTuple):
-    database: Database
+    record: DatabaseRecord
     server: Service
     services: Sequence[Service]
-    """All services of the saved state."""
+    records: Sequence[DatabaseRecord]
+    """All services and databases of the saved state."""
+
+    @property
+    def database(self) -> Database:
+        return self.record.spec
 
     @property
     def archiver(self) -> Service | None:
@@ -68,9 +81,9 @@ async def derive_token(context: Context, saved: Database) -> str:
 
 async def has_other_data(context: Context, saved: Database) -> bool:
     """Return whether a user has given a database data since an earlier attempt, as a promotion does."""
-    server = await lifecycle.find_service(context.client, saved.name)
-    if server is None or saved.is_preview or (stored := definitions.read_database(server)) is None:
+    if saved.is_preview or (record := await find_record(context.client, saved.name)) is None:
         return False
+    stored = record.spec
     if stored.instance.data_volume == saved.instance.data_volume:  # A lost host may have joined this cluster.
         volumes = definitions.list_member_volumes(stored.instance)
         return not all([await lifecycle.describe_volume_outage(context, each) for each in volumes])
@@ -84,7 +97,7 @@ async def omit_database(context: Context, saved: SavedDatabase) -> None:
     others = [each for each in saved.services if not definitions.is_member(each, saved.database)]
     others += [replace(each, spec=each.previous_spec) for each in others if each.previous_spec is not None]
     for each in await removal.list_leftovers(context, saved.database.name):
-        if definitions.is_member(each, saved.database) and not removal.list_users(others, each):
+        if definitions.is_member(each, saved.database) and not definitions.list_users(others, each):
             await removal.remove_unless_used(context, each)
 
 
@@ -110,11 +123,8 @@ async def recover_database(
     constraints = [each for each in database.constraints if each in adapted]
     unmet = [each for each in constraints if not satisfies_all_constraints(node, parse_constraints((each,)))]
     database = replace(database, constraints=tuple(each for each in constraints if each not in unmet))
-    runtime = map_runtimes(database, saved.services)[database.instance.major_version].spec
-    references = await lifecycle.ensure_references(
-        context, database, saved.server, runtime.task.container.image, list_architectures(runtime)
-    )
-    recovery = _Recovery(context, saved, database, references, node_id)
+    runtime = map_runtimes(database, saved.records)[database.instance.major_version]
+    recovery = _Recovery(context, saved, database, runtime, node_id)
     recovery.warnings += (f"database {database.name} no longer has the constraint {each}" for each in unmet)
     with reuse_images({}, may_download=False):
         as_of = await recovery.restore(copy)
@@ -127,7 +137,7 @@ class _Recovery:
     context: Context
     saved: SavedDatabase
     database: Database
-    references: specs.References
+    runtime: Runtime
     node_id: NodeId
     warnings: list[str] = field(default_factory=list)
 
@@ -145,8 +155,6 @@ class _Recovery:
                 await self._restore_archive(*copy)
         stored = await lifecycle.get_database(context, name)
         self.database = replace(stored, is_stopped=stored.is_stopped and self.saved.database.is_stopped)
-        if stored.instance.generation:
-            await self._add_references(stored)
         await self._store_server(self.database)
         # An earlier attempt can have restored another copy, whose time the last term has.
         as_of = copy[0].as_of if copy else 0.0
@@ -167,11 +175,6 @@ class _Recovery:
         await removal.remove_downloads(context, database.name)
         if definitions.is_converting(database):
             database = await self._add_members()
-        if definitions.has_archiver(database):
-            if (archiver := self.saved.archiver) is not None:
-                stopped = specs.build_archiver_spec(replace(database, is_stopped=True), self.references)
-                await self._recreate_service(archiver, stopped)
-            await lifecycle.apply_archiver(context, database, self.references)
         await self._remove_lost_pins()
         if self.saved.database.is_stopped and not database.is_stopped:
             if definitions.has_archiver(database) and not is_rehearsal:
@@ -199,11 +202,10 @@ class _Recovery:
 
     async def _is_filled(self) -> bool:
         context, volume = self.context, self.database.instance.data_volume
-        server = await lifecycle.find_service(context.client, self.database.name)
-        if server is None or definitions.read_origin(server.spec) is not None:
+        record = await find_record(context.client, self.database.name)
+        if record is None or record.status.origin is not None or record.spec.instance.data_volume != volume:
             return False
-        is_mounted = volume in definitions.list_mounted_volumes(server.spec)
-        return is_mounted and await lifecycle.find_volume_node(context, volume) is not None
+        return await lifecycle.find_volume_node(context, volume) is not None
 
     async def _restore_archive(self, point: RecoveryPoint, download: Download) -> None:
         """Restore only the needed files. If they are damaged, retry with every base backup, up to a verified time."""
@@ -211,8 +213,8 @@ class _Recovery:
             (download, None if point.is_whole else point.as_of),
             (replace(download, patterns=()), point.as_of),
         )
-        server = await lifecycle.find_service(self.context.client, self.database.name)
-        if server is None or definitions.read_origin(server.spec) != self._build_origin(*second):
+        record = await find_record(self.context.client, self.database.name)
+        if record is None or record.status.origin != self._build_origin(*second):
             try:
                 await self._fill(*first)
             except FailedPrecondition:
@@ -245,7 +247,7 @@ class _Recovery:
         await downloads.download_copy(self.context, download, volume, [f"node.id=={self.node_id}"])
 
     async def _store_server(self, database: Database, origin: Origin | None = None) -> None:
-        """Store the server with the saved image and the adapted reservation, both of which ``apply_database`` replaces."""
+        """Store the database with the saved image and the adapted reservation, both of which ``apply_database`` replaces."""
         client = self.context.client
         node_id = None
         if origin is not None:  # An earlier attempt may have used another node.
@@ -253,46 +255,38 @@ class _Recovery:
             source = definitions.get_source_volume(origin)
             node_id = node_id or (await lifecycle.find_volume_node(self.context, source) if source else None)
             self.node_id = node_id = node_id or self.node_id
-        spec = specs.build_server_spec(database, self.references, origin, node_id=node_id)
-        resources = self.saved.server.spec.task.resources
-        if self.saved.database.is_stopped:  # No node has set memory aside for it.
-            resources = replace(resources, reservations=Resources())
-        spec = replace_task(spec, resources=resources)
-        # A restore drops the origin, so the service starts only with the second write.
-        await self._recreate_service(
-            self.saved.server, specs.build_server_spec(replace(database, is_stopped=True), self.references)
-        )
-        await lifecycle.store_service(client, await client.services.get(database.name), spec)
-
-    async def _recreate_service(self, saved: Service, spec: ServiceSpec) -> None:
-        client = self.context.client
-        if (stored := await lifecycle.find_service(client, saved.name)) is None:
-            service = Service(id=saved.id, spec=spec, spec_version=saved.spec_version + 1)
-            await client.backups.recover(split_into_batches([(service,)]), at=await fetch_cluster_time(self.context))
-        elif stored.id != saved.id and not definitions.is_member(stored, self.database):
+        record = await find_record(client, database.name)
+        if record is None and await lifecycle.find_service(client, database.name):
             raise AlreadyExists(
-                f"cannot recover database {self.database.name}: another service is named {saved.name}",
-                hint=f"run `swarmctl service rm {saved.name}`, and try again",
+                f"cannot recover database {database.name}: another service has its name",
+                hint=f"run `swarmctl service rm {database.name}`, and try again",
             )
+        if record is not None and record.spec.instance.data_volume != database.instance.data_volume:
+            await lifecycle.stop_database(self.context, record.spec)  # An earlier attempt found no copy.
+            record = await lifecycle.get_record(self.context, database.name)
+        await lifecycle.ensure_secrets_and_network(self.context, database)
+        request = UpdateDatabaseRequest(
+            database=database,
+            base=None if record is None else record.spec,
+            runtime=self.runtime,
+            origin=origin,
+            server_node_id=node_id,
+            lost_services=tuple(filter(None, (self.saved.server, self.saved.archiver))),
+        )
+        await send_update(client, request)
 
     async def _add_members(self) -> Database:
         context, single, name = self.context, self.database, self.database.name
         try:
-            check_high_availability(await context.list_nodes(), single, self.references.architectures)
+            check_high_availability(await context.list_nodes(), single, self.runtime.architectures)
         except FailedPrecondition as error:
             self.warnings.append(f"{error}; it runs as a single server until you run `swarmctl db update {name} --ha`")
             return single
         ports = (*(each.endpoint or each.spec.endpoint).ports for each in self.saved.services)
         members = await lifecycle.with_new_generation(context, single, {each.published_port for each in ports})
-        await self._add_references(members)
         await self._store_server(members)
         await lifecycle.wait_until_ready(context, members)
         return members
-
-    async def _add_references(self, members: Database) -> None:
-        self.references = await lifecycle.ensure_references(
-            self.context, members, self.saved.server, self.references.image, self.references.architectures
-        )
 
     async def _wait_for_archive(self) -> None:
         name = self.database.name

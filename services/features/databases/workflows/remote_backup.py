@@ -346,7 +346,7 @@ async def _apply_job(
     hooks = _VALKEY_HOOKS if has_hook else BackupOptions(before="", after="")
     tags = build_copy_tags(
         database,
-        read_terms(database, await client.services.list()),
+        read_terms(database),
         since=await fetch_cluster_time(context),
         history=next((found.history for each in known if (found := _read_tags(each.spec))), ""),
     )

@@ -1,13 +1,13 @@
 """Removes a database and its data.
 
-The server's service is removed after the volumes, because its definition is the only record of their names. An
-interrupted removal can therefore be repeated. Before any data is deleted, a label marks the server, so that no command
-starts it again.
+The server's service and the record are removed after the volumes, because only the record has their names. An
+interrupted removal can therefore be repeated. Before any data is deleted, the leader marks the record, so that no
+command starts the server again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -15,13 +15,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.core.service_keys import ORIGIN
-from swarmbus.features.databases.records import MEMBER_LABEL, REMOVING_LABEL, Database, Instance
+from swarmbus.features.databases.records import MEMBER_LABEL, Database, Instance
 from swarmbus.features.databases.workflows import lifecycle, operations
 from swarmbus.features.databases.workflows.attached import detach_from_removed_apps, fetch_requests, list_attached
 from swarmbus.features.databases.workflows.downloads import cancel_download, remove_download
 from swarmbus.features.databases.workflows.expiry import remove_expiry
 from swarmbus.features.databases.workflows.remote_backup import remove_backups, report_cluster_copy, wait_for_backup
+from swarmbus.features.databases.workflows.records import fetch_records, find_record, update_record
 from swarmbus.kit.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -31,10 +31,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.liveness import is_node_ready
-from swarmbus.kit.model.objects import Network, Secret, Service
-from swarmbus.kit.model.retained_objects import RETAINED_LABEL
-from swarmbus.kit.model.spec_edits import add_labels
-from swarmbus.kit.model.specs import Replicated, ServiceSpec
+from swarmbus.kit.model.objects import Network, Secret
 from swarmbus.kit.model.status.volume_availability import get_node_display_name
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.stored_operations import OperationScope
@@ -75,10 +72,11 @@ async def check_removal(context: Context, database: Database, *, force: bool = F
                 raise PermissionDenied(
                     f"only admins can remove database {name}: service {spec.annotations.name} mounts its volume, and {reason}"
                 )
+    records = {record.spec.name: record for record in await fetch_records(context.client)}
     for service in services:
-        if (source := definitions.find_source_mount(service.spec)) in volumes and definitions.read_database(service):
+        if (source := definitions.find_source_mount(service.spec)) in volumes and service.name in records:
             error = FailedPrecondition(f"cannot remove database {name}: database {service.name} mounts {source}")
-            is_filling = ORIGIN.is_set(service.spec)
+            is_filling = records[service.name].status.origin is not None
             error.add_note(
                 f"wait until {service.name} runs, or remove it"
                 if is_filling
@@ -133,9 +131,8 @@ REMOVAL: Final[OperationKind[Removal, None, None]] = OperationKind(
 
 async def find_same(context: Context, database: Database) -> Database | None:
     """Return a database's stored definition, unless its name is unused or has other data."""
-    server = await lifecycle.find_service(context.client, database.name)
-    stored = None if server is None else definitions.read_database(server)
-    return stored if stored is not None and stored.instance.data_volume == database.instance.data_volume else None
+    record = await find_record(context.client, database.name)
+    return record.spec if record and record.spec.instance.data_volume == database.instance.data_volume else None
 
 
 async def discard_database(context: Context, database: Database, *, keep_volumes: bool = False) -> None:
@@ -179,16 +176,15 @@ async def list_former_member_volumes(context: Context, instance: Instance) -> li
 async def _remove_services_and_volumes(context: Context, database: Database, *, keep_volumes: bool) -> None:
     client = context.client
     await wait_for_backup(context, database)
-    server = await client.services.update(database.name, partial(_mark_removed, database=database))
+    await start_removal(context, database)
+    server = await client.services.get(database.name)
     archiver = await lifecycle.find_archiver(client, database)
-    if archiver is not None:
-        await client.services.update(archiver.id, _release)
     await remove_backups(context, database.name)
     for service in filter(None, (server, archiver)):
         await lifecycle.wait_until_stopped(context, service.name)
     if archiver is not None:
         await client.services.remove(archiver.id)
-    others = [each for each in await client.services.list() if each.id != server.id]
+    others = [each for each in await lifecycle.list_databases(context) if each.name != database.name]
     await remove_expiry(context, database)
     await cancel_download(context, database.instance.data_volume)
     await remove_downloads(context, database.name)
@@ -202,19 +198,13 @@ async def _remove_services_and_volumes(context: Context, database: Database, *, 
     await client.services.remove(server.id)
 
 
-def _mark_removed(spec: ServiceSpec, database: Database) -> ServiceSpec:
-    if definitions.parse_database(spec).instance != database.instance:
-        raise FailedPrecondition(f"database {database.name} has just been replaced: check it, and try again")
-    spec = _release(spec)
-    return add_labels(spec, {REMOVING_LABEL: "true"})
+async def start_removal(context: Context, database: Database) -> None:
+    def stop(current: Database) -> Database:
+        if current.instance != database.instance:
+            raise FailedPrecondition(f"database {database.name} has just been replaced: check it, and try again")
+        return replace(current, is_stopped=True)
 
-
-def _release(spec: ServiceSpec) -> ServiceSpec:
-    """Return a stopped service that can be removed, and that doesn't protect its volumes."""
-    labels = {
-        name: value for name, value in spec.annotations.labels.items() if name not in {RETAINED_LABEL, ORIGIN.label}
-    }
-    return replace(spec, annotations=replace(spec.annotations, labels=labels), mode=Replicated(replicas=0))
+    await update_record(context.client, database.name, stop, starts_removal=True)
 
 
 async def remove_downloads(context: Context, name: str) -> None:
@@ -250,7 +240,7 @@ async def remove_volume(context: Context, name: str) -> None:
 
 async def remove_unless_used(context: Context, obj: Secret | Network) -> None:
     client, noun = context.client, "secret" if isinstance(obj, Secret) else "network"
-    if users := list_users(await client.services.list(), obj):
+    if users := definitions.list_users(await client.services.list(), obj):
         report_warning(
             context,
             f"{noun} {obj.name} remains, because {', '.join(users)} still has it; after you change that, run "
@@ -258,12 +248,6 @@ async def remove_unless_used(context: Context, obj: Secret | Network) -> None:
         )
         return
     await _retry(context, partial(client.secrets.remove if isinstance(obj, Secret) else client.networks.remove, obj.id))
-
-
-def list_users(services: Sequence[Service], obj: Secret | Network) -> list[str]:
-    if isinstance(obj, Secret):
-        return [x.name for x in services if any(each.secret_name == obj.name for each in x.spec.task.container.secrets)]
-    return [x.name for x in services if any(each.target == obj.id for each in x.spec.task.networks)]
 
 
 async def _retry(context: Context, remove: Callable[[], Awaitable[object]]) -> None:

@@ -29,6 +29,7 @@ from swarmbus.features.databases.workflows import downloads, lifecycle, operatio
 from swarmbus.features.databases.workflows.differences import inspect_copy, print_differences
 from swarmbus.features.databases.workflows.expiry import record_expiry, remove_expiry
 from swarmbus.features.databases.workflows.management import finish_change
+from swarmbus.features.databases.workflows.records import find_record
 from swarmbus.features.databases.workflows.removal import drop_log_hint
 from swarmbus.features.databases.workflows.restore_sources import (
     RestoreSource,
@@ -307,9 +308,9 @@ async def _start_server(context: Context, database: Database, hints: tuple[str, 
 async def _undo(context: Context, restore: Restore, journal: Journal[_Progress]) -> None:
     if (new := restore.new) is None or journal.checkpoint is None:
         return
-    server = await lifecycle.find_service(context.client, new.name)
+    record = await find_record(context.client, new.name)
     # A server that an earlier command has left running may have accepted writes since.
-    has_run = server is not None and not (definitions.read_origin(server.spec) or definitions.is_being_removed(server))
+    has_run = record is not None and not (record.status.origin or record.status.is_removing)
     if restore.source is None and has_run:
         return
     for each in filter(None, (restore.filler, new)):
@@ -318,7 +319,7 @@ async def _undo(context: Context, restore: Restore, journal: Journal[_Progress])
             await remove_expiry(context, each)
             await _remove_download(context, each.name)
     volume = new.instance.data_volume
-    if restore.filler and not definitions.find_database_by_volume(await context.client.services.list(), volume):
+    if restore.filler and not definitions.find_database_by_volume(await lifecycle.list_databases(context), volume):
         await removal.remove_volume(context, volume)
 
 

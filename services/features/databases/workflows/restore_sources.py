@@ -33,7 +33,7 @@ from swarmbus.features.databases.task_contract import PROGRAM, Period, Program
 from swarmbus.features.databases.workflows import downloads, lifecycle, remote_backup
 from swarmbus.features.databases.workflows.downloads import Download, Repository
 from swarmbus.features.databases.workflows.expiry import is_expiring
-from swarmbus.features.databases.workflows.runtimes import ensure_database_image, fetch_architectures
+from swarmbus.features.databases.workflows.runtimes import ensure_database_runtime, fetch_architectures
 from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot
 from swarmbus.features.volume_backups.task_messages import format_fallback
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, SwarmError
@@ -199,9 +199,8 @@ def build_uncovered_error(name: str, at: float, periods: Sequence[Period]) -> Fa
 
 async def _find_backups(search: _Search, source: Database) -> None:
     context, request = search.context, search.request
-    services = await context.client.services.list()
-    databases = list(filter(None, map(definitions.read_database, services)))
-    search.terms, current = history.read_terms(source, services), history.get_backed_up_volume(source)
+    databases = await lifecycle.list_databases(context)
+    search.terms, current = history.read_terms(source), history.get_backed_up_volume(source)
     wanted = request.instance.partition("@")[0] or (
         current if request.at is None else history.find_serving_volume(search.terms, request.at)
     )
@@ -295,7 +294,7 @@ async def _fetch_periods(search: _Search, owner: Database, volume: str) -> tuple
         if task is not None:
             output = await lifecycle.run_in_task(context, task, command)
         elif archiver is not None and has_rival:
-            image, _ = await ensure_database_image(context, owner, None)
+            image = (await ensure_database_runtime(context, owner, None)).image
             spec = build_archive_inspection_spec(owner, archiver.spec, volume, image)
             call = TaskCall[None, bytes](command=command)
             output = await run_temporary_task(context, spec, call, f"read the archive {volume}")

@@ -22,6 +22,7 @@ from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.configuration import reconfigure, restore_configuration
 from swarmbus.features.databases.workflows.management import fetch_password, get_role
 from swarmbus.features.databases.workflows.operations import abandon_on_failure
+from swarmbus.features.databases.workflows.records import update_record
 from swarmbus.kit.errors import FailedPrecondition, reject
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.stored_operations import OperationScope
@@ -145,7 +146,8 @@ async def _store(
 ) -> None:
     old = await lifecycle.get_database(context, name)
     async with reconfigure(context, old, replace(old, next_password_hash=password_hash), next_password, adopted_hash):
-        await context.client.services.update(name, partial(rotation.with_next_password, password_hash=password_hash))
+        change = partial(replace, next_password_hash=password_hash, alternates_logins=old.engine is Engine.POSTGRES)
+        await update_record(context.client, name, change)
 
 
 async def _wait_for_services(context: Context, database: Database, timeout_s: float = inf) -> str:

@@ -10,10 +10,10 @@ from typing import Final
 import msgspec
 
 from swarmbus.features.databases.core import definitions
-from swarmbus.features.databases.core.placement import get_architecture, list_architectures
+from swarmbus.features.databases.core.placement import get_architecture
 from swarmbus.features.databases.core.runtime_versions import Versions, list_newer, read_image_versions
 from swarmbus.features.databases.objects import LOCK_KIND
-from swarmbus.features.databases.records import Database, Engine, Origin, UpgradeOrigin
+from swarmbus.features.databases.records import Database, DatabaseRecord, Engine, Origin, Runtime, UpgradeOrigin
 from swarmbus.features.databases.runtimes.catalog import (
     ENGINE_VERSIONS,
     Lock,
@@ -29,7 +29,6 @@ from swarmbus.features.databases.runtimes.catalog import (
 from swarmbus.features.databases.task_contract import PREVIOUS_RUNTIME, RUNTIME
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.objects import Service
 from swarmbus.operations.context import Context
 from swarmbus.operations.images.push import name_stored_image
 from swarmbus.operations.images.runtime_upload import check_runtime_nodes, upload_locked_image
@@ -96,9 +95,9 @@ def get_locked_versions(database: Database, stored: StoredLocks) -> Versions:
     return get_main_versions(database.engine, *get_lock(database, stored).values())
 
 
-def find_update(database: Database, server: Service, stored: StoredLocks) -> list[str] | None:
+def find_update(record: DatabaseRecord, stored: StoredLocks) -> list[str] | None:
     """Return the newer main packages that a server can get. Returns None if it is current, or would be downgraded."""
-    image = server.spec.task.container.image
+    database, image = record.spec, record.runtime.image
     running = read_image_versions(database.engine, image)
     if not running or database.instance.major_version not in ENGINE_VERSIONS[database.engine]:
         return None
@@ -107,18 +106,19 @@ def find_update(database: Database, server: Service, stored: StoredLocks) -> lis
     return None if is_current or list_newer(running, locked) else list_newer(locked, running)
 
 
-async def _describe_downgrade(context: Context, database: Database, service: Service) -> str:
-    """Return the packages that a service's runtime has and the database's lock lacks, or an empty string."""
+async def _describe_downgrade(context: Context, database: Database, runtime: Runtime) -> str:
+    """Return the packages that a runtime has and the database's lock lacks, or an empty string."""
     stored = await fetch_stored_locks(context)
-    running = read_image_versions(database.engine, service.spec.task.container.image)
-    in_use = {*map(get_architecture, await context.list_nodes())} & {*list_architectures(service.spec)}
+    running = read_image_versions(database.engine, runtime.image)
+    in_use = {*map(get_architecture, await context.list_nodes())} & {*runtime.architectures}
     dropped = (f"packages for {each}" for each in sorted(in_use - get_lock(database, stored).keys()))
     return " and ".join((*list_newer(running, get_locked_versions(database, stored)), *dropped))
 
 
-async def keeps_newer_runtime(context: Context, database: Database, server: Service) -> bool:
+async def keeps_newer_runtime(context: Context, record: DatabaseRecord) -> bool:
     """Return whether the lock would downgrade a server, and print a warning if so."""
-    if lost := await _describe_downgrade(context, database, server):
+    database = record.spec
+    if lost := await _describe_downgrade(context, database, record.runtime):
         report_warning(
             context,
             f"{database.name} keeps its runtime, because the lock lacks {lost}: {_UPDATE_HINT}, or run "
@@ -134,10 +134,8 @@ def choose_runtimes(database: Database, origin: Origin | None) -> RuntimeChoices
     return runtimes
 
 
-async def ensure_database_image(
-    context: Context, database: Database, origin: Origin | None
-) -> tuple[str, tuple[str, ...]]:
-    """Return the image of a database's lock, and its architectures. Warns if the data has had a newer runtime."""
+async def ensure_database_runtime(context: Context, database: Database, origin: Origin | None) -> Runtime:
+    """Return the runtime of a database's lock. Warns if the data has had a newer one."""
     runtimes = choose_runtimes(database, origin)
     stored = await fetch_stored_locks(context)
     architectures = tuple(build_runtime_image(runtimes, stored).runtimes)
@@ -152,7 +150,12 @@ async def ensure_database_image(
     if newer := list_newer(get_main_versions(database.engine, *read_lock(*runtimes[RUNTIME]).values()), locked):
         report_warning(context, f"the stored lock lacks {' and '.join(newer)}: {_UPDATE_HINT}")
     # Only a confined process can run an image from a stack's part of the store.
-    return await ensure_runtime_image(context, runtimes, definitions.get_image_stack(database)), architectures
+    stack = definitions.get_image_stack(database)
+    return Runtime(
+        image=await ensure_runtime_image(context, choose_runtimes(database, None), stack),
+        architectures=architectures,
+        upgrade_image=await ensure_runtime_image(context, runtimes, stack) if PREVIOUS_RUNTIME in runtimes else "",
+    )
 
 
 async def _check_volume_nodes(

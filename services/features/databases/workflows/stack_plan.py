@@ -28,12 +28,12 @@ from swarmbus.features.databases.core.declarations import (
     describe_conversion,
 )
 from swarmbus.features.databases.core.inheritance import inherit_settings
-from swarmbus.features.databases.core.placement import list_architectures
-from swarmbus.features.databases.records import MEMBERS, Database, EmptyOrigin, Engine
+from swarmbus.features.databases.records import MEMBERS, Database, DatabaseRecord, EmptyOrigin, Engine, Runtime
 from swarmbus.features.databases.runtimes.catalog import StoredLocks
 from swarmbus.features.databases.workflows import lifecycle, management, operations, remote_backup
 from swarmbus.features.databases.workflows.attachments import check_running, fetch_catalog, select_requests
 from swarmbus.features.databases.workflows.changes import Change, store_change, store_new_database, upload_change
+from swarmbus.features.databases.workflows.records import fetch_records
 from swarmbus.features.databases.workflows.runtimes import (
     Images,
     fetch_stored_locks,
@@ -97,7 +97,8 @@ class _Step(NamedTuple):
 
 
 async def plan_deployment(context: Context, file: StackFile, stack: StackState) -> ProviderPlan:
-    return await _DeploymentPlanner(context, file, stack, await context.client.services.list()).build_plan()
+    services, records = await context.client.services.list(), await fetch_records(context.client)
+    return await _DeploymentPlanner(context, file, stack, services, records).build_plan()
 
 
 async def plan_rollback(context: Context, restored: Sequence[ServiceSpec], stack: StackState) -> Sequence[ServiceSpec]:
@@ -134,12 +135,20 @@ def list_variables(file: StackFile, requests: Iterable[AttachmentRequest]) -> It
 
 
 class _DeploymentPlanner:
-    def __init__(self, context: Context, file: StackFile, stack: StackState, services: Sequence[Service]) -> None:
+    def __init__(
+        self,
+        context: Context,
+        file: StackFile,
+        stack: StackState,
+        services: Sequence[Service],
+        records: Sequence[DatabaseRecord],
+    ) -> None:
         self._context = context
         self._file = file
         self._stack = stack
         self._services = {each.name: each for each in services}
-        self._existing = {each.name: each for each in filter(None, map(definitions.read_database, services))}
+        self._records = {record.spec.name: record for record in records}
+        self._existing = {name: record.spec for name, record in self._records.items()}
         # The settings have lost their type if a command has sent them to the runner.
         self._entries = {
             x.name: decode_strict(DeclaredDatabase, encode(x.settings)) for x in file.provided if x.noun == NOUN
@@ -300,7 +309,7 @@ class _DeploymentPlanner:
         if self._locks is None:
             self._locks = await fetch_stored_locks(self._context)
         # A change of only libraries doesn't justify a restart that the user hasn't requested.
-        newer = (old and find_update(old, self._services[old.name], self._locks)) or []
+        newer = (old and find_update(self._records[old.name], self._locks)) or []
         is_outdated = bool(newer)
         if old is not None and is_outdated and await self._lacks_member(old):
             self._notices.append(f"database {old.name} keeps its minor version until all of its members are healthy")
@@ -446,7 +455,7 @@ class _DeploymentPlanner:
         self, step: _Step, catalog: attaching.Catalog
     ) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
         is_new_image = step.old is None or step.refreshes_runtime
-        current = None if is_new_image else self._services[step.new.name].spec
+        current = None if is_new_image else self._records[step.new.name].runtime
         return list_written_objects(step.new, catalog, self._locks or {}, is_new=step.old is None, current=current)
 
     def _list_awaited(self, services: Sequence[ServiceSpec]) -> list[Database]:
@@ -457,7 +466,7 @@ class _DeploymentPlanner:
         names = {x.name for spec in services if is_unscheduled_job(spec) for x in list_attached_databases(spec)}
         for name, step in self._steps.items():
             # A server that still has its origin has never run, as after an interrupted deployment.
-            if step.is_write or definitions.read_origin(self._services[name].spec) is not None:
+            if step.is_write or self._records[name].status.origin is not None:
                 names.add(name)
         known = {**self._existing, **{name: each.new for name, each in self._steps.items()}}
         return [known[name] for name in sorted(names & known.keys())]
@@ -469,11 +478,11 @@ def list_written_objects(
     locks: StoredLocks,
     *,
     is_new: bool,
-    current: ServiceSpec | None = None,
+    current: Runtime | None = None,
 ) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
     """Yield the specs that storing a database writes. They refer to the objects that it creates by name.
 
-    ``current`` is the spec of a server that keeps its runtime.
+    ``current`` is the runtime of a server that keeps it.
     """
     secrets, network = specs.list_secret_files(database), definitions.get_network_name(database.name)
     yield from (
@@ -482,8 +491,8 @@ def list_written_objects(
     if database.has_network and network not in catalog.network_ids:
         yield specs.build_network_spec(database)
     references = specs.References(
-        image=resolve_database_image(database, locks) if current is None else current.task.container.image,
-        architectures=tuple(sorted(get_lock(database, locks))) if current is None else list_architectures(current),
+        image=resolve_database_image(database, locks) if current is None else current.image,
+        architectures=tuple(sorted(get_lock(database, locks))) if current is None else current.architectures,
         secret_ids={name: SecretId(catalog.secret_ids.get(name, name)) for name in secrets},
         network_id=NetworkId(catalog.network_ids.get(network, network)) if database.has_network else None,
     )

@@ -12,10 +12,9 @@ import msgspec
 from swarmbus.features.databases.core import definitions, history
 from swarmbus.features.databases.core.replication import Observation, Replication, Writes, assess_replication
 from swarmbus.features.databases.core.runtime_versions import parse_version
-from swarmbus.features.databases.core.service_keys import ORIGIN
 from swarmbus.features.databases.core.task_output import TIME_MAX, parse_connections, parse_summary
 from swarmbus.features.databases.core.unfinished import describe_unfinished
-from swarmbus.features.databases.records import Database, Engine, Term
+from swarmbus.features.databases.records import Database, DatabaseRecord, Engine, Term
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS, StoredLocks
 from swarmbus.features.databases.task_contract import (
     ARCHIVE_FACT,
@@ -26,6 +25,7 @@ from swarmbus.features.databases.task_contract import (
     Period,
 )
 from swarmbus.features.databases.workflows.attached import Requests, fetch_requests, list_attached
+from swarmbus.features.databases.workflows.records import fetch_records
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks, find_update, get_locked_versions
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
@@ -99,6 +99,7 @@ class DatabaseStatus(Value, frozen=True, kw_only=True):
 
 
 class _Cluster(Value, frozen=True, kw_only=True):
+    databases: Sequence[Database]
     services: Sequence[Service]
     tasks: Sequence[Task]
     nodes: Mapping[NodeId, Node]
@@ -117,20 +118,23 @@ class _Cluster(Value, frozen=True, kw_only=True):
 async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStatus, ...]:
     """Return the status of all databases that the user can see, or of the one with a name."""
     client = context.client
+    if not (records := {record.spec.name: record for record in await fetch_records(client)}):
+        return ()
     services = await client.services.list()
-    servers = [(x, found) for x in services if name in {"", x.name} and (found := definitions.read_database(x))]
+    servers = [(x, records[x.name]) for x in services if name in {"", x.name} and x.name in records]
     if not servers:
         return ()
-    own = tuple(x.id for x in services if any(definitions.is_member(x, database) for _, database in servers))
+    own = tuple(x.id for x in services if any(definitions.is_member(x, record.spec) for _, record in servers))
     reports = await client.services.status_reports()
     holders: dict[ServiceId, TaskId | None] = {}
-    for server, database in servers:
-        if database.instance.generation and not database.is_stopped:
+    for server, record in servers:
+        if record.spec.instance.generation and not record.spec.is_stopped:
             with suppress(NotFound):  # The database has just been removed.
                 holders[server.id] = (await client.services.lease(server.id)).holder_id
     # Only the leader knows which managers are reachable.
     nodes = await client.nodes.list(Filters(archived=True)) if holders else await context.list_nodes()
     cluster = _Cluster(
+        databases=[record.spec for record in records.values()],
         services=services,
         tasks=await client.tasks.list(Filters(service_ids=own)) if own else (),
         nodes={each.id: each for each in nodes},
@@ -145,10 +149,11 @@ async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStat
         locks=await fetch_stored_locks(context),
         operations=await context.client.operations.list(),
     )
-    return tuple(_build_status(cluster, server, database) for server, database in servers)
+    return tuple(_build_status(cluster, server, record) for server, record in servers)
 
 
-def _build_status(cluster: _Cluster, server: Service, database: Database) -> DatabaseStatus:
+def _build_status(cluster: _Cluster, server: Service, record: DatabaseRecord) -> DatabaseStatus:
+    database = record.spec
     instance, replication = database.instance, _assess_members(cluster, server, database)
     reports = [each for each in cluster.reports if not each.is_stale]
     own = (x for x in reports if x.service_id == server.id and cluster.holders.get(server.id, x.task_id) == x.task_id)
@@ -164,7 +169,7 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
     connections, connections_max = parse_connections(facts.get(CONNECTIONS_FACT, ""))
     status = DatabaseStatus(
         name=database.name,
-        state=_get_state(cluster, server, database, issues, replication),
+        state=_get_state(cluster, server, record, issues, replication),
         definition=database,
         version=facts.get(VERSION_FACT, ""),
         available_version=_find_newer_version(database, facts.get(VERSION_FACT, ""), cluster.locks),
@@ -185,7 +190,7 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
         has_cluster_backup=_has_cluster_backup(cluster, database, archive),
     )
     warnings = [each.text + (f": {each.remedy}" if each.remedy else "") for each in issues]
-    unfinished = describe_unfinished(database, filter(None, map(definitions.read_database, cluster.services)))
+    unfinished = describe_unfinished(database, cluster.databases)
     if active := [x for x in cluster.operations if x.state.is_active and database.name in x.scope.subjects]:
         warnings += (each.describe_progress() for each in active if each.scope.subjects[0] == database.name)
     elif unfinished and not any(unfinished in each.text for each in cluster.issues):
@@ -194,7 +199,7 @@ def _build_status(cluster: _Cluster, server: Service, database: Database) -> Dat
         warnings.append(
             f"the backup of volume {copied.volume.name} is in the state {copied.backup_state!r}: run `swarmctl why`"
         )
-    if (newer := find_update(database, server, cluster.locks)) is not None:
+    if (newer := find_update(record, cluster.locks)) is not None:
         update, name = " with ".join(newer) or "another runtime", database.name
         warnings.append(f"{update} is available for {name}: run `swarmctl db update {name}`, which restarts it")
     is_unreachable = copied is not None and copied.backup_state == BACKUP_UNREACHABLE
@@ -215,12 +220,14 @@ def _has_cluster_backup(cluster: _Cluster, database: Database, archive: LocalVol
 
 def _list_periods(cluster: _Cluster, database: Database, reported: tuple[Period, ...]) -> tuple[Period, ...]:
     """Return the periods of the current archive within its terms, and those of the archives that it replaced."""
-    databases = list(filter(None, map(definitions.read_database, cluster.services)))
 
     def get_periods(term: Term) -> Iterator[Period]:
         if history.is_same_instance(term.volume, database.instance.archive_volume):
             yield from reported
-        owner, entry = history.find_archive_owner(database, term.volume, databases), cluster.volumes.get(term.volume)
+        owner, entry = (
+            history.find_archive_owner(database, term.volume, cluster.databases),
+            cluster.volumes.get(term.volume),
+        )
         if owner is None or entry is None or describe_unavailability(entry.volume, cluster.nodes):
             return
         if owner.is_stopped or owner.instance.archive_volume != term.volume:
@@ -233,7 +240,7 @@ def _list_periods(cluster: _Cluster, database: Database, reported: tuple[Period,
                 if each.service_id in ids and not each.is_stale:
                     yield from _read_summary(each.report.facts).periods
 
-    return history.limit_to_terms(history.read_terms(database, cluster.services), get_periods) if reported else ()
+    return history.limit_to_terms(history.read_terms(database), get_periods) if reported else ()
 
 
 def _assess_members(cluster: _Cluster, server: Service, database: Database) -> Replication | None:
@@ -253,14 +260,14 @@ def _assess_members(cluster: _Cluster, server: Service, database: Database) -> R
 
 
 def _get_state(
-    cluster: _Cluster, server: Service, database: Database, issues: Sequence[Issue], replication: Replication | None
+    cluster: _Cluster, server: Service, record: DatabaseRecord, issues: Sequence[Issue], replication: Replication | None
 ) -> DatabaseState:
-    if definitions.is_being_removed(server):
+    if record.status.is_removing:
         return DatabaseState.REMOVING
-    if database.is_stopped:
+    if record.spec.is_stopped:
         return DatabaseState.STOPPED
     if replication is not None:
-        is_new = ORIGIN.is_set(server.spec) and not any(each.is_unavailable for each in issues)
+        is_new = record.status.origin is not None and not any(each.is_unavailable for each in issues)
         return DatabaseState.STARTING if is_new else _STATES[replication.writes]
     if any(each.is_unavailable and each.object_id == server.id for each in issues):
         return DatabaseState.UNAVAILABLE
@@ -269,7 +276,7 @@ def _get_state(
             node = cluster.nodes.get(task.node_id) if task.node_id else None
             is_up = is_node_ready(node)
             return DatabaseState.READY if is_up else DatabaseState.UNAVAILABLE
-    is_filling = ORIGIN.is_set(server.spec) and definitions.find_source_mount(server.spec)
+    is_filling = definitions.get_source_volume(record.status.origin)
     return DatabaseState.RESTORING if is_filling else DatabaseState.STARTING
 
 

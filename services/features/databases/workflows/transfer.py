@@ -19,19 +19,17 @@ from msgspec.structs import replace
 
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.features.databases.core import inheritance
-from swarmbus.features.databases.core.definitions import parse_database, read_database
 from swarmbus.features.databases.core.settings import find_locale_problems
-from swarmbus.features.databases.core.specs import with_definition
 from swarmbus.features.databases.core.task_output import decode_output
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.databases.task_contract import PROGRAM, DumpFormat, ImportOptions, ImportResult, Program
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.differences import print_differences
+from swarmbus.features.databases.workflows.records import find_record, update_record
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError, reject
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_serving
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import LogStream
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import Context
@@ -94,10 +92,10 @@ async def dump_service(context: Context, ref: str, *, user: str, database: str) 
         database,
         "native" * (task.driver == "process"),
     )
-    if (managed := read_database(service)) is not None:
-        if managed.engine is not Engine.POSTGRES or user or database:
+    if (managed := await find_record(context.client, service.name)) is not None:
+        if managed.spec.engine is not Engine.POSTGRES or user or database:
             raise InvalidArgument.at("--from-service", "must be PostgreSQL, without another user or database", ref)
-        print_differences(context, inheritance.describe_dump(managed))
+        print_differences(context, inheritance.describe_dump(managed.spec))
         command = (*PROGRAM, Program.EXPORT.value)
     async with aclosing(_stream_output(context, running[0].id, command, f"dump {service.name}")) as chunks:
         async for chunk in chunks:
@@ -138,15 +136,13 @@ async def import_database(
 async def _store_locale(context: Context, imported: Database) -> None:
     """Record the data's locale, which previews inherit, and which a stack file must match."""
 
-    def with_locale(server: ServiceSpec) -> ServiceSpec:
-        stored = parse_database(server)
-        if stored.instance.data_volume != imported.instance.data_volume:
-            return server
-        return with_definition(server, replace(stored, locale=imported.locale))
+    def with_locale(stored: Database) -> Database:
+        has_import = stored.instance.data_volume == imported.instance.data_volume
+        return replace(stored, locale=imported.locale) if has_import else stored
 
     try:
         reject(find_locale_problems(imported))
-        await context.client.services.update(imported.name, with_locale)
+        await update_record(context.client, imported.name, with_locale)
     except SwarmError as error:
         print_differences(
             context, [f"cannot store the locale of {imported.name}, so previews can sort differently: {error}"]

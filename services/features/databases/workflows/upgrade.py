@@ -20,6 +20,7 @@ from swarmbus.features.databases.records import Database, Engine, Operation, Unf
 from swarmbus.features.databases.workflows import availability, lifecycle, operations, promote, removal
 from swarmbus.features.databases.workflows.management import finish_conversion
 from swarmbus.features.databases.workflows.promote import Switch
+from swarmbus.features.databases.workflows.records import find_record
 from swarmbus.features.databases.workflows.removal import drop_log_hint
 from swarmbus.features.databases.workflows.runtimes import Images, fetch_architectures
 from swarmbus.kit.errors import (
@@ -27,7 +28,6 @@ from swarmbus.kit.errors import (
     FailedPrecondition,
     InvalidArgument,
 )
-from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.operations.context import Context
 from swarmbus.operations.stored.kinds import Journal, OperationKind
@@ -163,17 +163,14 @@ async def _upgrade_copy(context: Context, switch: Switch, journal: Journal[Switc
 
 
 async def _check_current(context: Context, old: Database, copy: Database) -> None:
-    """The operation's lock doesn't apply to ``service scale``."""
     if await _is_outdated(context, old, copy):
         raise FailedPrecondition(f"another command started or changed {old.name} during the upgrade")
 
 
 async def _is_outdated(context: Context, old: Database, copy: Database) -> bool:
-    server = await lifecycle.find_service(context.client, copy.name)
+    record = await find_record(context.client, copy.name)
     # A user can also have started the copy before the original was stopped.
-    has_started = server is not None and not (
-        definitions.read_origin(server.spec) and server.spec.mode == Replicated(replicas=0)
-    )
+    has_started = record is not None and not (record.status.origin and record.spec.is_stopped)
     was_stopped = copy.unfinished is not None and copy.unfinished.stopped_version > 0
     return (has_started or was_stopped) and not await _has_stayed_stopped(context, old, copy)
 
@@ -181,17 +178,17 @@ async def _is_outdated(context: Context, old: Database, copy: Database) -> bool:
 async def _has_stayed_stopped(context: Context, old: Database, copy: Database) -> bool:
     """Return whether a database has the spec with which it was stopped. Starting it changes its definition."""
     server = await context.client.services.get(old.name)
-    current = definitions.read_database(server)
     is_same = copy.unfinished is not None and server.spec_version == copy.unfinished.stopped_version
-    return is_same and current is not None and current.is_stopped
+    return is_same and definitions.is_scaled_down(server)
 
 
 async def _undo(context: Context, upgrade: Upgrade, journal: Journal[Switch]) -> None:
     if (switch := journal.checkpoint) is None:
         return
     # The copy is stopped first, because it reads the original's volume and may use its quota.
-    if await removal.find_same(context, switch.candidate):
-        await lifecycle.stop_service(context, switch.candidate.name)
+    record = await find_record(context.client, switch.candidate.name)
+    if record is not None and promote.has_data_of(record.spec, switch.candidate) and not record.status.is_removing:
+        await lifecycle.stop_database(context, record.spec)
     if await promote.undo_switch(context, switch, journal, is_stopped=False):
         await removal.discard_database(context, switch.candidate)
         with operations.abandon_on_failure(journal):

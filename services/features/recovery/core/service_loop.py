@@ -12,6 +12,7 @@ from swarmbus.dispatcher.core.base.rules_part import get_system_task_rules
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, needs_new_version, next_spec_version
+from swarmbus.features.databases.core.stored import RECORDS
 from swarmbus.features.recovery.core.access import choose_store_port, has_access
 from swarmbus.features.recovery.core.settings import find_resource, find_settings, plan_jobs, read_destination
 from swarmbus.features.recovery.core.store_service import build_store_service, is_store_service
@@ -51,7 +52,7 @@ class BackupServiceLoop:
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         obj = event.object
-        if isinstance(obj, Resource):
+        if isinstance(obj, Resource) and not RECORDS.get_key(obj):
             self._is_configured |= obj.name == SETTINGS_NAME
             return {SETTINGS_NAME: (_URGENT,), STATUS_NAME: (_ROUTINE,)}.get(obj.name, ())
         if not self._is_configured:

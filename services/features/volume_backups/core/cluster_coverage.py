@@ -42,7 +42,9 @@ def list_coverage(view: StoreView, now: float, since: float = 0.0) -> list[ItemC
     A volume's copy from before ``since`` doesn't count, because its job can predate the current destination.
     """
     jobs = index_cluster_jobs(view)
-    volumes = list_plain_volumes(view.services.values(), view.local_volumes.values(), view.configs.values())
+    volumes = list_plain_volumes(
+        view.services.values(), view.local_volumes.values(), view.configs.values(), view.resources.values()
+    )
     found = []
     for key, volume in volumes.items():
         item = get_job_coverage(view, jobs.get(key), VOLUME_KIND, format_volume_reference(view, key), now)

@@ -38,7 +38,7 @@ from swarmbus.features.volume_backups.records import (
 from swarmbus.features.volume_backups.spec.options import NIGHTLY, build_backup_schedule
 from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job, is_same_repository
 from swarmbus.kit.features import FeaturePart, load_parts
-from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service
+from swarmbus.kit.model.objects import Config, LocalVolume, Object, Resource, Service
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import (
@@ -108,7 +108,7 @@ class ClusterBackupsPart(FeaturePart, frozen=True, kw_only=True):
 
     MODULE: ClassVar[str] = "cluster_backups"
 
-    list_claimed_volumes: Callable[[Iterable[Service], Iterable[VolumeKey]], Iterable[VolumeKey]]
+    list_claimed_volumes: Callable[[Sequence[Object], Iterable[VolumeKey]], Iterable[VolumeKey]]
     """Given all services and pinned volumes, returns the volumes that aren't backed up or recovered as plain ones."""
     list_jobs: Callable[[StoreView, ClusterDestination], Iterable[ServiceSpec]]
     """Returns results of ``build_cluster_job``, at most one for a volume. They must not depend on the time."""
@@ -154,7 +154,9 @@ def list_wanted_jobs(
     """
     known = index_cluster_jobs(view)
     own = {backup.volume: job for job, backup in iter_backup_jobs(view) if not is_cluster_job(job.spec)}
-    plain = list_plain_volumes(view.services.values(), view.local_volumes.values(), view.configs.values())
+    plain = list_plain_volumes(
+        view.services.values(), view.local_volumes.values(), view.configs.values(), view.resources.values()
+    )
     specs = [_build_volume_job(destination, key, own.get(key)) for key in plain]
     specs += (*part.list_jobs(view, destination) for part in load_parts(ClusterBackupsPart))
     wanted: dict[VolumeKey, ServiceSpec] = {}
@@ -178,14 +180,18 @@ def index_cluster_jobs(view: StoreView) -> dict[VolumeKey, Service]:
 
 
 def list_plain_volumes(
-    services: Iterable[Service], volumes: Iterable[LocalVolume], configs: Iterable[Config]
+    services: Iterable[Service],
+    volumes: Iterable[LocalVolume],
+    configs: Iterable[Config],
+    resources: Iterable[Resource] = (),
 ) -> dict[VolumeKey, LocalVolume]:
     """Return the pinned volumes with users' data that no feature claims and that don't expire, in order."""
     services = list(services)
     system = {find_system_volume(each.spec) for each in services}
     pinned = {get_volume_key(each.held): each for each in volumes if each.kept and not is_system_volume(each, system)}
     excluded = {*list_node_bound_volumes(each.spec) for each in services}
-    excluded.update(*part.list_claimed_volumes(services, pinned) for part in load_parts(ClusterBackupsPart))
+    objects: list[Object] = [*services, *resources]
+    excluded.update(*part.list_claimed_volumes(objects, pinned) for part in load_parts(ClusterBackupsPart))
     excluded.update(iter_expiring_volumes(services, pinned, configs))
     return {key: pinned[key] for key in sorted(pinned.keys() - excluded)}
 
@@ -250,7 +256,12 @@ def collect_overrides(
             schedule=job.mode if SCHEDULE in names and isinstance(job.mode, ReplicatedJob) else None,
             keep=backup.keep if KEEP in names else None,
         )
-    plain = list_plain_volumes(services, (each for each in saved if isinstance(each, LocalVolume)), ())
+    plain = list_plain_volumes(
+        services,
+        (each for each in saved if isinstance(each, LocalVolume)),
+        (),
+        (each for each in saved if isinstance(each, Resource)),
+    )
     own = _index_user_jobs(services)
     for key in sorted((own.keys() & plain.keys()) - _index_user_jobs(restored).keys()):
         repository, copy = name_cluster_repository(key), own[key].spec.task.copies

@@ -18,6 +18,6 @@ def is_outdated(node: Node) -> bool:
 def build_outdated_manager_error(app: str) -> FailedPrecondition:
     """As the next leader, such a manager would deploy the application without the change."""
     return FailedPrecondition(
-        f"cannot change the variables or settings of {app} while a manager runs version 0.5.0",
-        hint="finish the upgrade with `swarmctl node upgrade`",
+        f"cannot change the variables or settings of {app} while a manager runs version 0.5.0: "
+        "finish the upgrade with `swarmctl node upgrade`"
     )
