@@ -44,3 +44,25 @@ def test_operator_forks_and_upgrades_database_only_inside_own_stack(tmp_path: Pa
         admin.run("fork", "team_db", "--as", "other_copy", "--stack", "other")
         assert admin.query("other_copy", "select count(*) from orders") == "2"
         assert "/source" not in node.swarmctl("service", "inspect", "other_copy")
+
+
+def test_operator_restores_confined_copy_of_admins_database_in_own_stack(tmp_path: Path) -> None:
+    download_runtime(Engine.POSTGRES, 18)
+    with database_cluster(tmp_path) as cluster:
+        cluster.add_user("team", "operator", "team")
+        node = cluster.manager
+        admin, team = Databases(node.control_socket), Databases(cluster.get_socket("team"), node.wrapper)
+        admin.run("create", "team_db", "--stack", "team")
+        admin.query("team_db", "create table orders as select 1 id")
+        cluster.wait_until_restorable("team_db")
+        before = admin.read_time("team_db")
+        admin.query("team_db", "delete from orders")
+        admin.wait_for_current_backup("team_db")
+
+        assert "last transaction is from" in team.run("restore", "team_db", "--at", before, "--as", "team_copy")
+        assert team.query("team_copy", "select count(*) from orders") == "1"
+        assert team.list()["team_copy"]["definition"]["is_confined"]
+        assert "/source" not in node.swarmctl("service", "inspect", "team_copy")
+        team.run("restore", "team_db", "--at", "2020-01-01", "--as", "team_early", fails=True)
+        assert "it is confined" in team.run("promote", "team_copy", "--replace", "team_db", "--force", fails=True)
+        assert team.list().keys() == {"team_db", "team_copy"}

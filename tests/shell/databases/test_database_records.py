@@ -5,21 +5,25 @@ from __future__ import annotations
 from functools import partial
 from itertools import count
 from math import inf
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, plan_backup_restore, split_into_batches
 from swarmbus.dispatcher.core.control.quotas import check_write_within_quota, set_quota
+from swarmbus.dispatcher.core.control.services import remove_service
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
+from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.features.databases.core import definitions, stored
 from swarmbus.features.databases.core.admission import DatabaseUpdate, list_visible_records
 from swarmbus.features.databases.messages import UpdateDatabaseRequest
 from swarmbus.features.databases.objects import DATABASES_KIND, DEFINITION_LABEL
-from swarmbus.features.databases.records import ArchiveOrigin, EmptyOrigin, Runtime, Term
+from swarmbus.features.databases.records import ArchiveOrigin, EmptyOrigin, Runtime, Term, UpgradeOrigin
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.records import update_record
-from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
+from swarmbus.kit.errors import Conflict, FailedPrecondition, PermissionDenied, SwarmError
+from swarmbus.kit.messages.control import RemoveServiceRequest
 from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.ownership import OWNER_LABEL, get_owner_id
@@ -147,6 +151,26 @@ def test_operator_gains_nothing_through_record(database, fields, reason: str) ->
     assert plan(cluster, OPERATOR, replace(OWN, history_days=1)).ops
     with pytest.raises(SwarmError, match=reason):
         plan(cluster, OPERATOR, database, **fields)
+
+
+def test_operator_reads_archive_of_admin_only_through_restore_in_same_stack() -> None:
+    cluster = build_cluster(SHOP, replace(OWN, is_stopped=True))
+    copy = replace(OWN, instance=definitions.build_instance("shop_own", OWN.engine, 17, "1b1b1b1b"), is_stopped=True)
+    with pytest.raises(PermissionDenied, match="only admins can change"):
+        plan(cluster, OPERATOR, copy, origin=UpgradeOrigin(data_volume=SHOP.instance.data_volume, major_version=16))
+    with patch("swarmbus.dispatcher.core.permissions.check.find_image_denial", return_value=""):  # No image is stored.
+        origin = ArchiveOrigin(archive_volume=SHOP.instance.archive_volume)
+        cluster.write(*plan(cluster, OPERATOR, copy, origin=origin).ops)
+        assert plan(cluster, None, replace(SHOP, is_stopped=True)).ops
+        spec = cluster.service(OWN.name).spec
+        cluster.write(*plan(cluster, OPERATOR, cluster.databases[OWN.name], starts_removal=True).ops)
+        for name in (f"{OWN.name}-archiver", OWN.name):
+            request = RemoveServiceRequest(service_id=cluster.service(name).id)
+            check = PermissionCheck(OPERATOR, cluster.state)
+            cluster.write(*check.evaluate(partial(remove_service, cluster.state, request), request).ops)
+        with pytest.raises(PermissionDenied, match="only admins can change"):
+            PermissionCheck(OPERATOR, cluster.state).check_change(None, Service(id="reader", spec=release(spec)))
+    assert cluster.databases.keys() == {SHOP.name}
 
 
 def test_request_sets_neither_terms_nor_second_origin() -> None:

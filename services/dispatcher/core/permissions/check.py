@@ -186,7 +186,7 @@ class PermissionCheck:
         return dropped_grants.revoke_service_grants(self._state, service.name)
 
     def _record_dropped_grant(self, old: Service, new: Service | None) -> tuple[Op, ...]:
-        if new is not None and _is_scaled_or_restarted(old.spec, new.spec):
+        if get_owner_id(old.spec) or (new is not None and _is_scaled_or_restarted(old.spec, new.spec)):
             return ()
         denials = self._list_denials(old.spec, None if new is None else new.spec)
         if not denials or self._protection.get_reason("service", old.name):

@@ -21,6 +21,7 @@ from swarmbus.dispatcher.core.base.object_lookup import find_by_name
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
+from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator_record
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.databases.core import definitions, derivation, history, label_records, rotation, specs, stored
 from swarmbus.features.databases.messages import UpdateDatabaseRequest
@@ -30,18 +31,18 @@ from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceReq
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.networking.network_drivers import is_overlay
-from swarmbus.kit.model.objects import Network, Secret, Service
-from swarmbus.kit.model.ownership import OWNER_LABEL
+from swarmbus.kit.model.objects import Network, Object, Secret, Service
+from swarmbus.kit.model.ownership import OWNER_LABEL, get_owner_id
 from swarmbus.kit.model.port_protections import keep_protections
 from swarmbus.kit.model.security.users import User, UserRole
-from swarmbus.kit.model.spec_edits import add_labels, replace_ports, replace_task
+from swarmbus.kit.model.spec_edits import add_labels, replace_container, replace_ports, replace_task
 from swarmbus.kit.model.specs import ResourceRequirements, ServiceSpec
 from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.storage.local_volumes import is_volume_name
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.state.state import StoreState
-from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.kit.state.transaction import Op, build_update_op, create
 
 
 def list_visible_records(state: StoreState, name: str, user: User | None) -> tuple[DatabaseRecord, ...]:
@@ -96,8 +97,7 @@ class DatabaseUpdate:
         # Both services can declare the same kind of resource.
         ops = list({(op.table, op.id): op for result in results for op in result.ops}.values())
         if not has_labels and record != self._old:
-            written = stored.RECORDS.build(state, server_id, record)
-            ops += (build_update_op(obj) if obj.meta.version else create(obj) for obj in written)
+            ops += map(_build_write, stored.RECORDS.build(state, server_id, record))
         changed = [result.obj for result in results if result.ops and result.obj is not None]
         return RequestResult(ops=tuple(ops), obj=changed[0] if changed else self._server, others=tuple(changed[1:]))
 
@@ -149,7 +149,10 @@ class DatabaseUpdate:
         volumes = {*definitions.list_instance_volumes(database.instance), source}
         for service in self._state.services.values():
             is_own = service in (self._server, self._archiver)
-            if not is_own and volumes.isdisjoint(definitions.list_mounted_volumes(service.spec)):
+            written = {*definitions.list_mounted_volumes(service.spec)}
+            if get_owner_id(service.spec):  # A copy only reads its origin.
+                written.discard(definitions.find_source_mount(service.spec))
+            if not is_own and volumes.isdisjoint(written):
                 continue
             if is_confined(service.spec.task) and not database.is_confined:
                 raise FailedPrecondition(
@@ -283,30 +286,50 @@ class DatabaseUpdate:
     def _store_service(
         self, service: Service | None, spec: ServiceSpec, fresh_id: ServiceId, raft: RaftStatus | None
     ) -> RequestResult:
-        state, now = self._state, self._now
+        if service is not None:
+            spec = replace_task(spec, force_update=service.spec.task.force_update)
+            # Storing the same spec resumes the update of members that a failure has paused.
+            is_paused = service.update_status is not None and service.update_status.state is UpdateState.PAUSED
+            if spec == service.spec and not (is_paused and self._request.runtime is not None):
+                return RequestResult()
+        self._permissions.check_change(service, Service(id=fresh_id, spec=self._without_readable_archive(spec)))
         if service is None:
-            return self._create_service(CreateServiceRequest(spec=spec), fresh_id, raft)
-        spec = replace_task(spec, force_update=service.spec.task.force_update)
-        # Storing the same spec resumes the update of members that a failure has paused.
-        is_paused = service.update_status is not None and service.update_status.state is UpdateState.PAUSED
-        if spec == service.spec and not (is_paused and self._request.runtime is not None):
-            return RequestResult()
-        update = UpdateServiceRequest(
-            service_id=service.id, version=service.meta.version, spec=spec, drops_protections=True
-        )
-        return self._permissions.evaluate(partial(update_service, state, update, now, raft, is_derived=True), update)
+            result = self._create_service(spec, fresh_id, raft)
+        else:
+            version = service.meta.version
+            update = UpdateServiceRequest(service_id=service.id, version=version, spec=spec, drops_protections=True)
+            result = update_service(self._state, update, self._now, raft, is_derived=True)
+        assert isinstance(result.obj, Service), "the request writes a service"
+        volumes = () if self._operator is None else build_operator_record(self._state, result.obj)
+        return replace(result, ops=(*result.ops, *map(_build_write, volumes)))
 
-    def _create_service(
-        self, request: CreateServiceRequest, fresh_id: ServiceId, raft: RaftStatus | None
-    ) -> RequestResult:
-        lost = self._lost.get(request.spec.annotations.name)
+    def _without_readable_archive(self, spec: ServiceSpec) -> ServiceSpec:
+        """Let an operator restore an admin's database in their stack. They can already give their services its password."""
+        stack, source = self._request.database.stack, definitions.find_source_mount(spec)
+        if not (stack and definitions.get_archived_volume(source) and get_owner_id(spec)):
+            return spec
+        peers = (
+            database
+            for database in stored.list_databases(self._state)
+            if (database.stack, database.is_confined) == (stack, False)
+        )
+        if definitions.find_database_by_volume(peers, source) is None:
+            return spec
+        mounts = spec.task.container.mounts
+        return replace_container(spec, mounts=tuple(x for x in mounts if not (x.source == source and x.read_only)))
+
+    def _create_service(self, spec: ServiceSpec, fresh_id: ServiceId, raft: RaftStatus | None) -> RequestResult:
+        lost = self._lost.get(spec.annotations.name)
         service_id = fresh_id if lost is None else lost.id
         if service_id in self._state.services:
-            raise AlreadyExists(f"cannot create service {request.spec.annotations.name}: another service has its ID")
-        handler = partial(create_service, self._state, request, service_id, self._now, raft, is_derived=True)
-        result = self._permissions.evaluate(handler, request)
-        if lost is None:
+            raise AlreadyExists(f"cannot create service {spec.annotations.name}: another service has its ID")
+        request = CreateServiceRequest(spec=spec)
+        result = create_service(self._state, request, service_id, self._now, raft, is_derived=True)
+        if lost is None or not isinstance(result.obj, Service):
             return result
-        assert isinstance(result.obj, Service), "the request creates a service"
         service = replace(result.obj, spec_version=lost.spec_version + 1)
         return RequestResult(ops=(create(service), create(build_spec_version(service))), obj=service)
+
+
+def _build_write(obj: Object) -> Op:
+    return build_update_op(obj) if obj.meta.version else create(obj)

@@ -257,14 +257,14 @@ async def _restore(context: Context, restore: Restore, journal: Journal[_Progres
         progress = await advance(_Stage.FILL, None if source is None else source.copied_at)
     if progress.stage is _Stage.FILL:
         await _start_server(context, filler, () if source is None else source.hints)
-        is_postgres = new.engine is Engine.POSTGRES
-        restored_to = await read_restored_time(context, filler) if is_postgres else progress.restored_to
-        progress = await advance(_Stage.START, restored_to)
+        progress = await advance(_Stage.START, progress.restored_to)
     if progress.stage is _Stage.START:
         if restore.filler is not None:
             await removal.discard_database(context, filler, keep_volumes=True)
         await _start_server(context, new)  # This restarts a server that still mounts the archive.
-        progress = await advance(_Stage.FINISH, progress.restored_to)
+        is_postgres = new.engine is Engine.POSTGRES
+        restored_to = await read_restored_time(context, new) if is_postgres else progress.restored_to
+        progress = await advance(_Stage.FINISH, restored_to)
     with operations.abandon_on_failure(journal):
         await _remove_download(context, new.name)
         locale = await inspect_copy(context, new, journal.warn, is_restored=True)

@@ -36,7 +36,7 @@ from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.runtimes import ensure_database_runtime, fetch_architectures
 from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot
 from swarmbus.features.volume_backups.task_messages import format_fallback
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, ResourceExhausted, SwarmError
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, PermissionDenied, ResourceExhausted, SwarmError
 from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
@@ -290,6 +290,7 @@ async def _fetch_periods(search: _Search, owner: Database, volume: str) -> tuple
         with suppress(FailedPrecondition):
             task = await lifecycle.find_archiver_task(context, owner)
     has_rival = any(each.copy is not None for each in search.backups) or len(search.owners) > 1
+    output = None
     try:
         if task is not None:
             output = await lifecycle.run_in_task(context, task, command)
@@ -298,11 +299,13 @@ async def _fetch_periods(search: _Search, owner: Database, volume: str) -> tuple
             spec = build_archive_inspection_spec(owner, archiver.spec, volume, image)
             call = TaskCall[None, bytes](command=command)
             output = await run_temporary_task(context, spec, call, f"read the archive {volume}")
-        else:  # There is nothing to choose from, and the new server checks the time.
-            return (Period(start=0.0, end=search.request.at or await fetch_cluster_time(context)),)
+    except PermissionDenied:  # An operator can't run commands in an admin's archiver.
+        pass
     except (FailedPrecondition, ResourceExhausted) as error:
         search.outages = [*dict.fromkeys((*search.outages, str(error)))]
         return ()
+    if output is None:  # The terms select the archive, and the new server checks the time.
+        return (Period(start=0.0, end=search.request.at or await fetch_cluster_time(context)),)
     return task_output.parse_summary(output, definitions.get_archiver_name(owner.name)).periods
 
 
