@@ -18,7 +18,7 @@ def test_upgrade_from_previous_version_loses_no_row_and_no_request(tmp_path: Pat
     assert result.acknowledged
     assert result.lost == result.lost_in_restore == set()
     assert {step.command: step.failures for step in result.steps if step.failures} == {}
-    upgrade, database_update, *releases = result.steps
+    upgrade, *releases, database_update = result.steps
     assert (upgrade.retried, upgrade.replaced_tasks) == (0, {})
     assert (database_update.replaced_tasks[DATABASE], database_update.replaced_tasks[WEB]) == (3, 0)
     assert [(each.retried, each.replaced_tasks) for each in releases] == [(0, {WEB: 3})] * 3

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from swarmbus.features.applications.builders.python.runtime import make_self_contained
+from swarmbus.features.databases.objects import DEFINITION_LABEL
 from tests.support.clients.http_load import HttpLoad
 from tests.support.hosts import ssh_machine
 from tests.support.hosts.netns import BridgedHosts
@@ -106,8 +107,12 @@ class _Scenario:
         self._create_cluster()
         try:
             with HttpLoad(self._addresses, self._deploy(), pause_s=pause_s) as load:
+                early_keys = wait_until(lambda: self._list_keys(DATABASE), "the clients have written rows")
+                early_at = self._query(DATABASE, "SELECT clock_timestamp()").strip()
                 steps = self._run_steps(load)
             assert not load.failures
+            self._swarmctl(f"db restore {DATABASE} --at '{early_at}' --as early")
+            assert early_keys <= self._list_keys("early") < self._list_keys(DATABASE)
             self._swarmctl(f"db fork {DATABASE} --as restored")  # Both versions have written to the archive.
             return UpgradeResult(steps, self._acknowledged, self._find_lost(DATABASE), self._find_lost("restored"))
         finally:
@@ -145,12 +150,14 @@ class _Scenario:
         assert "runs this version" not in self._swarmctl("node upgrade --dry-run")
         steps = [self._run_step(load, "node upgrade", "v1")]
         assert self._swarmctl("node upgrade --dry-run").count("runs this version") == len(self._servers)
-        # The database has kept running. A new memory limit restarts it with this version, even if its engine is the same.
-        steps.append(self._run_step(load, f"db update {DATABASE} --memory 1g", "v1"))
         (self._app / "version").write_text("v2")
         steps.append(self._run_step(load, "deploy", "v2"))
         steps.append(self._run_step(load, "deploy --rollback", "v1"))
         steps.append(self._run_step(load, "env set ledger MODE=upgraded", "v1"))
+        # That has finished the migration of the store, while the tasks of the previous version kept the database running.
+        assert DEFINITION_LABEL not in self._read(f"service inspect {DATABASE}")["spec"]["annotations"]["labels"]
+        # A new memory limit restarts it with this version, even if its engine is the same.
+        steps.append(self._run_step(load, f"db update {DATABASE} --memory 1g", "v1"))
         return steps
 
     def _run_step(self, load: HttpLoad, command: str, version: str) -> Step:
@@ -190,8 +197,13 @@ class _Scenario:
         }
 
     def _find_lost(self, database: str) -> set[str]:
-        command = f"db connect {database} -- -qAtX -c 'SELECT key FROM entries GROUP BY key HAVING count(*) = 2'"
-        return self._acknowledged - set(self._swarmctl(command, is_logged=False).split())
+        return self._acknowledged - self._list_keys(database)
+
+    def _list_keys(self, database: str) -> set[str]:
+        return set(self._query(database, "SELECT key FROM entries GROUP BY key HAVING count(*) = 2").split())
+
+    def _query(self, database: str, statement: str) -> str:
+        return self._swarmctl(f"db connect {database} -- -qAtX -c '{statement}'", is_logged=False)
 
     def _read(self, command: str) -> Any:
         return json.loads(self._swarmctl(f"{command} --json", is_logged=False))
