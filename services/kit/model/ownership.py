@@ -23,7 +23,7 @@ OWNER_LABEL: Final = "swarmbus.owner"
 
 
 def get_owner_id(spec: ServiceSpec) -> ResourceId:
-    """Return the ID of a service's owner, which has the form ``KIND:KEY``, or an empty string."""
+    """Return the ID of a service's owner, or an empty string. It has the form ``KIND:ID``, with the main service's ID."""
     return ResourceId(spec.annotations.labels.get(OWNER_LABEL, ""))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from itertools import count
 from math import inf
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -20,7 +20,7 @@ from swarmbus.features.databases.core.admission import DatabaseUpdate, list_visi
 from swarmbus.features.databases.messages import UpdateDatabaseRequest
 from swarmbus.features.databases.objects import DATABASES_KIND, DEFINITION_LABEL
 from swarmbus.features.databases.records import ArchiveOrigin, EmptyOrigin, Runtime, Term, UpgradeOrigin
-from swarmbus.features.databases.workflows import lifecycle
+from swarmbus.features.databases.workflows import lifecycle, promote, runtimes
 from swarmbus.features.databases.workflows.records import update_record
 from swarmbus.kit.errors import Conflict, FailedPrecondition, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import RemoveServiceRequest
@@ -36,8 +36,18 @@ from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.migrations.steps import STEPS
 from swarmbus.operations.scaling import with_forced_update
-from tests.shell.databases.test_database_guards import PROD, REMOTE, SHOP, build_cluster, define, make_preview, to_step
-from tests.shell.databases.test_database_operations import CASES, Case, Cluster
+from tests.shell.databases.test_database_guards import (
+    COPY,
+    PROD,
+    PROMOTE,
+    REMOTE,
+    SHOP,
+    build_cluster,
+    define,
+    make_preview,
+    to_step,
+)
+from tests.shell.databases.test_database_operations import CASES, IMAGE, Case, Cluster, upgrade_prod
 from tests.shell.databases.test_database_operations import replace_programs as replace_programs
 from tests.support.components.user_requests import build_spec
 
@@ -57,6 +67,15 @@ def plan(cluster: Cluster, user: User | None, database, **fields):
     base = cluster.databases.get(database.name)
     request = UpdateDatabaseRequest(**{"database": database, "base": base, **fields})
     return DatabaseUpdate(cluster.state, request, user, cluster.now).plan("server", "archiver", None)
+
+
+def restore(old: Cluster, new: Cluster, is_wanted=lambda obj: True) -> None:
+    """Restore each group of objects in a transaction of its own."""
+    for group in objects_to_back_up(old.state, old.state.take_snapshot()):
+        for part in split_into_batches([group] if is_wanted(group[-1]) else ()):
+            if ops := plan_backup_restore(new.state, part, at=old.now, has_local_volumes=True)[0].ops:
+                assert new.write(*ops).conflict is None
+            new.settle()
 
 
 # -- owned services
@@ -173,6 +192,36 @@ def test_operator_reads_archive_of_admin_only_through_restore_in_same_stack() ->
     assert cluster.databases.keys() == {SHOP.name}
 
 
+def test_operator_cannot_store_image_that_only_later_spec_uses() -> None:
+    own = define("shop_own", is_confined=True, is_stopped=True)
+    own = replace(own, instance=replace(own.instance, archive_volume=""))
+    cluster = build_cluster(partial(lifecycle.ensure_secrets_and_network, database=own))
+    runtime = Runtime(image=IMAGE.replace("swarmbus-runtimes", "blog"), upgrade_image=IMAGE)
+    origin = UpgradeOrigin(data_volume="shop_old-0c0c0c0c_data", major_version=16)
+    checked = []
+    with patch.object(
+        PermissionCheck, "check_change", lambda _self, _old, new: checked.append(new.spec.task.container.image)
+    ):
+        plan(cluster, OPERATOR, own, runtime=runtime, origin=origin)
+    assert set(checked) == {runtime.image, runtime.upgrade_image}
+
+
+def test_change_without_runtime_leaves_no_constraint_of_leader() -> None:
+    cluster = build_cluster(replace(PROD, is_stopped=True), nodes=2)
+    for change in ({"locale": "en-US"}, {"is_stopped": False}):
+        cluster.run(lambda context, change=change: update_record(context.client, "prod", partial(replace, **change)))
+    assert cluster.describe() == {"prod": "prod x1"}
+    assert not cluster.service("prod-archiver").spec.task.placement.constraints
+
+
+def test_restore_replaces_record_that_interrupted_restore_has_left() -> None:
+    old, new = build_cluster(PROD, COPY), Cluster()
+    restore(old, new, lambda obj: not isinstance(obj, Service))
+    old.run(to_step(PROMOTE))
+    restore(old, new)
+    assert new.databases["prod"] == old.databases["prod"]
+
+
 def test_request_sets_neither_terms_nor_second_origin() -> None:
     cluster = build_cluster(PROD)
     forged = replace(PROD, terms=(Term(volume="other_archive"), Term(volume=PROD.instance.archive_volume, since=5)))
@@ -284,10 +333,29 @@ def test_restriction_of_port_lasts_until_database_becomes_private() -> None:
 
 def test_backup_with_labels_is_restored_as_record() -> None:
     old, new = build_labeled_cluster(PROD), Cluster()
-    for part in split_into_batches(objects_to_back_up(old.state, old.state.take_snapshot())):
-        new.write(*plan_backup_restore(new.state, part, at=old.now, has_local_volumes=True)[0].ops)
-    new.settle()
-    assert (new.databases, bool(get_owner_id(new.service("prod").spec))) == (old.databases, True)
+    restore(old, new, lambda obj: obj.id != old.service("prod-archiver").id)
+    restore(old, new)
+    assert new.databases == old.databases
+    assert all(get_owner_id(service.spec) for service in new.state.services.values())
+
+
+def test_server_drops_previous_version_after_upgrade_while_labels_store_it() -> None:
+    cluster = build_labeled_cluster(*CASES["stop"].setup)
+    images = set()
+
+    def name_image(_context, choices, _stack) -> str:
+        return IMAGE.replace(":1@", f":{len(choices)}@")
+
+    def record_image(_events) -> None:
+        if (copy := cluster.state.find_service_by_name("prod-v18")) and not definitions.find_source_mount(copy.spec):
+            images.add(copy.spec.task.container.image)
+
+    with patch.object(runtimes, "_upload_runtimes", AsyncMock(side_effect=name_image)):
+        with patch.object(promote, "switch_instance", side_effect=InterruptedError), pytest.raises(InterruptedError):
+            cluster.crash(upgrade_prod, 0)
+        cluster.on_events.append(record_image)
+        cluster.run(lambda context: lifecycle.wait_until_ready(context, cluster.databases["prod-v18"]))
+    assert images == {IMAGE}
 
 
 @pytest.mark.timeout(600)

@@ -58,6 +58,7 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.backup import GROUP_BYTES_MAX, ITEM_BYTES_MAX, ITEM_OBJECTS_MAX, StoredObject
 from swarmbus.kit.model.apps.stored import APPS_EXTENSION, get_app_name
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
+from swarmbus.kit.model.extensions import get_record_key
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_task_active, is_task_live
 from swarmbus.kit.model.objects import (
@@ -75,6 +76,7 @@ from swarmbus.kit.model.objects import (
     Task,
     Volume,
 )
+from swarmbus.kit.model.objects_part import list_owner_types
 from swarmbus.kit.model.restored_services import belongs_to_command, restores_previous_spec
 from swarmbus.kit.model.security.sign_ins import is_sign_ins_resource
 from swarmbus.kit.model.security.users import is_user_resource
@@ -260,7 +262,8 @@ class _PartRestore:
                 is_changed = own.name != obj.name or FORMER_PORTS.read(own.spec) != FORMER_PORTS.read(obj.spec)
                 if is_changed and is_system_service(own.spec):
                     yield replace(own, spec=replace(own.spec, annotations=obj.spec.annotations), previous_spec=None)
-            case _ if self._get(TABLE_OF[type(obj)], obj.id) is not None:
+            # An interrupted restore can have left an earlier version of an owner, without its service.
+            case _ if self._get(TABLE_OF[type(obj)], obj.id) is not None and not self._is_unused_owner(obj):
                 return
             case Service():
                 service = self._apply_record_rules(_recreate_service(obj))
@@ -282,6 +285,10 @@ class _PartRestore:
                 yield with_meta(self._apply_record_rules(stop_restored_operation(obj, self._at)), Meta())
             case _:
                 yield with_meta(self._apply_record_rules(obj), Meta())
+
+    def _is_unused_owner(self, obj: Object) -> bool:
+        is_owner = isinstance(obj, Resource) and any(obj.spec.kind == owner.kind for owner in list_owner_types())
+        return is_owner and self._get(Table.SERVICE, get_record_key(obj.id)) is None
 
     def _apply_record_rules(self, obj: Object) -> Object:
         obj = stop_restored_release(obj, self._at)

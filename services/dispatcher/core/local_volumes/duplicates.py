@@ -12,6 +12,8 @@ from swarmbus.dispatcher.core.tasks.eligible_nodes import list_unmet_constraints
 from swarmbus.dispatcher.core.tasks.lifecycle import may_have_started
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume, Task
+from swarmbus.kit.model.objects_part import get_data_store_name
+from swarmbus.kit.model.ownership import get_owner_id
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, can_mount_volume, get_volume_key
@@ -60,6 +62,8 @@ def format_constraint_removal(view: StoreView, spec: ServiceSpec, copy: LocalVol
     """Return the command that allows a user's service on a copy's node, or an empty remedy if none is needed."""
     node = view.nodes.get(copy.node_id)
     unmet = [] if node is None or is_system_service(spec) else list_unmet_constraints(node, spec)
+    if unmet and get_owner_id(spec):
+        return swarmctl("db update", get_data_store_name(spec.annotations), "--constraint", "")
     flags = [arg for text in unmet for arg in ("--constraint-rm", text)]
     return swarmctl("service update", *flags, spec.annotations.name) if flags else NO_REMEDY
 

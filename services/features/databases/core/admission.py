@@ -89,6 +89,10 @@ class DatabaseUpdate:
         owner: dict[str, str] = {} if has_labels else {OWNER_LABEL: stored.get_record_id(server_id)}
         server = add_labels(self._build_server(record), owner)
         server = label_records.with_record_labels(server, record) if has_labels else server
+        if self._request.runtime is not None and record.runtime.image != server.task.container.image:
+            # The server gets this image after its upgrade, possibly through an admin's request.
+            later = replace_container(self._without_readable_archive(server), image=record.runtime.image)
+            self._permissions.check_change(self._server, Service(id=server_id, spec=later))
         results = [self._store_service(self._server, server, server_id, raft)]
         if (archiver := self._build_archiver(record)) is not None:
             results.append(self._store_service(self._archiver, add_labels(archiver, owner), archiver_id, raft))
@@ -255,7 +259,9 @@ class DatabaseUpdate:
         if service is not None and self._old is not None and self._request.runtime is None:
             before = build(self._old.spec, references)
             if (before.task, before.endpoint) == (spec.task, spec.endpoint):
-                return replace(service.spec, annotations=spec.annotations, mode=spec.mode)
+                return replace(
+                    derivation.with_own_constraint(service.spec, ""), annotations=spec.annotations, mode=spec.mode
+                )
         for secret_name in specs.list_secret_files(record.spec):
             self._check_part("secret", secret_name, secrets[secret_name])
         if record.spec.has_network:

@@ -33,7 +33,7 @@ from swarmbus.features.databases.records import FIRST_NODE_LABEL, MEMBER_LABEL, 
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_up, is_task_active
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Resource, Service, Task
-from swarmbus.kit.model.ownership import OWNER_LABEL
+from swarmbus.kit.model.ownership import OWNER_LABEL, get_owner_id
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
 from swarmbus.kit.model.spec_edits import add_labels, replace_labels, replace_task
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
@@ -55,7 +55,7 @@ UNPLACED_CONSTRAINT: Final = "node.id==chosen-after-server"
 
 def with_server_status(spec: ServiceSpec, record: DatabaseRecord) -> ServiceSpec:
     status = record.status
-    spec = _with_own_constraint(ORIGIN.write(spec, status.origin), status.server_constraint)
+    spec = with_own_constraint(ORIGIN.write(spec, status.origin), status.server_constraint)
     spec = _with_label(spec, RELOADED_SECRET_LABEL, " ".join(status.password_ids))
     return _release(spec) if status.is_removing else spec
 
@@ -65,7 +65,7 @@ def with_archiver_status(
 ) -> ServiceSpec:
     is_running = archiver is not None and archiver.spec.mode != Replicated(replicas=0)
     is_needed = not record.spec.is_stopped or (is_running and server is not None and _may_run(view, server))
-    spec = _with_own_constraint(
+    spec = with_own_constraint(
         replace(spec, mode=Replicated(replicas=int(is_needed))), record.status.archiver_constraint
     )
     return _release(spec) if record.status.is_removing else spec
@@ -81,7 +81,7 @@ def _with_label(spec: ServiceSpec, name: str, value: str) -> ServiceSpec:
     return replace_labels(spec, {**others, name: value} if value else others)
 
 
-def _with_own_constraint(spec: ServiceSpec, constraint: str) -> ServiceSpec:
+def with_own_constraint(spec: ServiceSpec, constraint: str) -> ServiceSpec:
     """Replace the constraint that the leader has added, which is the last one. A host's rejoin can change the others."""
     constraints = list(spec.task.placement.constraints)
     if constraints and constraints[-1] in (LOST_ARCHIVE_CONSTRAINT, spec.annotations.labels.get(FIRST_NODE_LABEL)):
@@ -93,7 +93,7 @@ def _with_own_constraint(spec: ServiceSpec, constraint: str) -> ServiceSpec:
 
 def _without_first_start(spec: ServiceSpec) -> ServiceSpec:
     is_placed = FIRST_NODE_LABEL in spec.annotations.labels
-    return ORIGIN.write(_with_own_constraint(spec, "") if is_placed else spec, None)
+    return ORIGIN.write(with_own_constraint(spec, "") if is_placed else spec, None)
 
 
 def restore_without_origin(obj: Object, _backed_up_at: float) -> Object:
@@ -235,7 +235,9 @@ def _list_writes(
         yield from stored.RECORDS.build(view, server.id, record)
     for service in filter(None, (server, archiver)):
         current = service
-        if is_converted:  # The version stays, because an upgrade compares it to detect that a server has been started.
+        # A restore can bring the archiver after the server's conversion.
+        gains_owner = (is_converted or not has_labels) and not get_owner_id(service.spec)
+        if gains_owner:  # The version stays, because an upgrade compares it to detect that a server has been started.
             owner: dict[str, str] = {OWNER_LABEL: stored.get_record_id(server.id)}
             current = replace(service, spec=add_labels(label_records.without_record_labels(service.spec), owner))
             current = replace(current, previous_spec=None, previous_spec_version=0)
@@ -251,7 +253,7 @@ def _list_writes(
             wanted = with_archiver_status(view, current.spec, record, server, archiver)
         if wanted != current.spec:
             yield from _change_spec(view, current, wanted)
-        elif is_converted:
+        elif gains_owner:
             yield current
 
 

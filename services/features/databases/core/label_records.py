@@ -26,7 +26,6 @@ from swarmbus.features.databases.records import (
     RemoteBackup,
     Runtime,
     Status,
-    UpgradeOrigin,
 )
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.kit.model.networking.host_names import to_host_name
@@ -74,7 +73,7 @@ def import_record(server: ServiceSpec, archiver: Service | None) -> DatabaseReco
     archiver_constraint = ""
     if archiver is not None and definitions.writes_archive(archiver, database):
         archiver_constraint = _read_own_constraint(archiver.spec)
-        if isinstance(origin, UpgradeOrigin):
+        if definitions.find_source_mount(server).endswith("_data"):  # The server also has the previous major version.
             runtime = replace(runtime, image=archiver.spec.task.container.image, upgrade_image=runtime.image)
     status = Status(
         origin=origin,

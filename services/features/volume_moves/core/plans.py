@@ -31,6 +31,7 @@ from swarmbus.kit.messages.volumes import VolumeMovePlan, VolumeMoveRequest
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Node, Service, Task
+from swarmbus.kit.model.objects_part import get_data_store_name
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key
@@ -136,9 +137,11 @@ def describe_source_problem(view: PlannerView, group: MoveGroup) -> str:
     for service, slot in group.slots:
         tasks = (task for task in view.get_slot_tasks(service.id, slot) if is_task_active(task))
         if any(task.status.state is TaskState.RUNNING and task.node_id != source.id for task in tasks):
+            database = get_data_store_name(service.spec.annotations)
+            stop = f"db stop {database}" if database else f"service scale {service.name}=0"
             return (
                 f"{service.name} is running on another node than its pinned volume: run `swarmctl why {service.name}`."
-                f" To move the pinned copy anyway, first stop the service with `swarmctl service scale {service.name}=0`"
+                f" To move the pinned copy anyway, first stop the service with `swarmctl {stop}`"
             )
     return ""
 
