@@ -14,9 +14,10 @@ from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages import control
-from swarmbus.kit.messages.idempotency import Order
+from swarmbus.kit.messages.idempotency import Order, OutcomeReply
 from swarmbus.kit.messages.method import USER, Call, Empty, Reply, Request
 from swarmbus.kit.model.states import LogStream
+from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.clock import Clock, SystemClock
 from swarmbus.kit.runtime.ids import IdSource, SystemIds
 
@@ -405,6 +406,8 @@ async def call_method(client: Client, method: Call[Request, Reply], request: Req
     return await client._connection.call(method, request)
 
 
-async def send_order[OrderT: Order](client: Client, method: Call[OrderT, Empty], request: OrderT) -> None:
-    """Apply a write that has no public API exactly once."""
-    await client._connection.order(method, request)
+async def send_order[OrderT: Order, ReplyT: Value](
+    client: Client, method: Call[OrderT, ReplyT], request: OrderT
+) -> ReplyT | OutcomeReply:
+    """Apply a write that has no public API exactly once. An ``OutcomeReply`` replaces a reply that was lost."""
+    return await client._connection.order(method, request)

@@ -38,7 +38,7 @@ from swarmbus.features.recovery.messages import BackupReport
 from swarmbus.features.recovery.records import STATUS_NAME, Status, decode_record, encode_record
 from swarmbus.features.recovery.workflows.report import fetch_report
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
-from swarmbus.features.volume_backups.workflows.jobs import with_forced_upload
+from swarmbus.features.volume_backups.workflows.backup import back_up_volume
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.bench._base_backup import CLOCK, SCALE_BYTES, TIMEOUT_S
 from tests.bench.databases import Bench
@@ -138,7 +138,12 @@ def do_daily_work(bench: Bench, *steps: str) -> None:
 
         status, started_at = read_status(), CLOCK.wall()
         for job in (each for each in client.services.list() if is_cluster_job(each.spec)):
-            client.services.update(job.id, with_forced_upload)
+            back_up_volume(
+                client,
+                "/".join((job.spec.task.copies.engine or "node", job.spec.task.copies.name)),
+                to="cluster",
+                detach=True,
+            )
             wait_until(
                 lambda job=job: client.services.get(job.id).job_status.saved[-1].id != job.job_status.saved[-1].id,
                 "the upload",

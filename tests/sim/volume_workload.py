@@ -47,7 +47,7 @@ CALL_TIMEOUT_S = 6.0
 COMMAND_TIMEOUT_S = 30.0
 """An admin interrupts a command that takes longer."""
 HEARTBEAT_PERIOD_S = 2.0
-REPOSITORY = "rest:https://backups.invalid/"
+REPOSITORY = "s3://backups.invalid/bucket"
 SLOT = "{{.Task.Slot}}"
 
 Command = Callable[[Context], Awaitable[object]]

@@ -27,6 +27,7 @@ from swarmbus.features.volume_backups.core.data_items import (
     RecoveredItem,
     RecoverySource,
 )
+from swarmbus.features.volume_backups.core.stored_policies import list_saved_policies
 from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX
 from swarmbus.features.volume_backups.task_messages import format_fallback
 from swarmbus.features.volume_backups.workflows.cluster_copies import SourceReader, check_listing, open_listings
@@ -61,7 +62,8 @@ def _list_saved(objects: Sequence[Object]) -> list[SavedDatabase]:
     services = [each for each in objects if isinstance(each, Service)]
     saved = recovery_points.resume_interrupted(stored.list_saved(objects))
     records = [record for _, record in saved]
-    return [SavedDatabase(record, server, services, records) for server, record in saved]
+    policies = list_saved_policies(objects)
+    return [SavedDatabase(record, server, services, policies, records) for server, record in saved]
 
 
 async def list_database_items(
@@ -82,10 +84,10 @@ async def list_database_items(
 
 
 async def _build_item(search: _Search, others: Sequence[Database]) -> DataItem:
-    record, server, services, _ = search.saved
-    database = record.spec
+    database, server = search.saved.database, search.saved.server
     name, found = database.name, None
-    owned = (server, search.saved.archiver, *remote_backup.list_jobs(services, name))
+    jobs = (each.job for each in remote_backup.select_policies(search.saved.policies, name))
+    owned = (server, search.saved.archiver, *jobs)
     item = DataItem(
         kind=DATABASE_KIND,
         name=name,
@@ -99,7 +101,7 @@ async def _build_item(search: _Search, others: Sequence[Database]) -> DataItem:
     except DataLoss as error:
         kind, text = ProblemKind.UNREADABLE, f"the copies of database {name} are damaged: {error}"
     has_copy = found is not None or kind is ProblemKind.UNREADABLE
-    if reason := recovery_points.explain_omission(record, others, has_copy=has_copy):
+    if reason := recovery_points.explain_omission(search.saved.record, others, has_copy=has_copy):
         warning = f"database {name} is not recovered, because {reason}"
         return replace(item, volumes=(), details=_Details(is_omitted=True, warnings=(warning,)).encode())
     if database.is_preview:

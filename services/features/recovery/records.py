@@ -21,7 +21,7 @@ from swarmbus.features.volume_backups.core.cluster_location import (
     SETTINGS_NAME,
     ClusterLocation,
 )
-from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
+from swarmbus.features.volume_backups.policies import JobOverrides
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.objects import Extension, Object, Resource, Secret, Service
 from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL

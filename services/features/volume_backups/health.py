@@ -11,15 +11,12 @@ from swarmbus.features.volume_backups.core import issues, stores
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.view import StoreView
 
 
 class _JobHealth(SystemTaskHealth):
     def find_issues(self, context: IssueContext, service: Service) -> Iterable[Issue]:
-        backup = classify_system_task(service.spec)
-        assert isinstance(backup, Backup), "the rules are selected by kind"
-        return issues.find_backup_issues(context, service, backup)
+        return issues.find_backup_issues(context, service)
 
     def diagnose(self, view: StoreView, service: Service) -> Iterable[Issue]:
         return issues.diagnose_backup_job(view, service)

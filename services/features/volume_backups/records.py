@@ -21,6 +21,7 @@ RESTORE_TEST_JOB_LABEL: Final = "swarmbus.restore-test"
 
 Only admins can set it.
 """
+POLICIES_KIND: Final = "swarmbus-backup-policies"
 KEY: Final = "backup-key"
 """The secret with which backups are encrypted."""
 RECOVERY_KEY: Final = "recovery-key"
@@ -106,7 +107,7 @@ RESTORE_TEST_LABEL: Final = "swarmbus.drilled"
 CLUSTER_DESTINATION: Final = "cluster"
 """The value of ``--to`` and ``--from`` that selects the cluster's backups, whose location only admins may see."""
 OVERRIDES_LABEL: Final = "swarmbus.backup-overrides"
-"""Label on a cluster job that lists the settings that an admin has chosen, which the leader doesn't reset."""
+"""Label on a cluster job that lists the settings that an admin has chosen, until the job has a record."""
 REPORTED_BACKUPS_MAX: Final = 100
 """Maximum number of backups that the cluster records for each volume. A repository can have more."""
 

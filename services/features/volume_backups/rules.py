@@ -15,7 +15,7 @@ from swarmbus.features.volume_backups.records import (
     RESTORE_TEST_JOB_LABEL,
     RESTORE_TEST_LABEL,
 )
-from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore, is_same_repository
+from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore, is_same_repository, list_backup_jobs
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.state.view import StoreView
 
@@ -28,7 +28,7 @@ class _JobRules(SystemTaskRules):
 class _StoreRules(SystemTaskRules):
     def follow_unverified_host(self, view: StoreView, service: Service) -> Iterable[Service]:
         """Clear the history of the store's jobs, because the host may not have their snapshots."""
-        store, jobs = stores.get_backup_store(service), stores.iter_backup_jobs(view)
+        store, jobs = stores.get_backup_store(service), list_backup_jobs(view.services.values())
         return [clear_backup_history(job) for job, backup in jobs if stores.backup_uses_store(backup, service, store)]
 
 

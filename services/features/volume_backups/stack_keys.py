@@ -51,7 +51,6 @@ def read_backup(element: YamlElement | None, source: str) -> StackBackup | None:
         return None
     options = backup_options.BackupOptions(
         to=fields["to"].as_text(),
-        destination=destination,
         keep=keep,
         given=secret_names,
         replaces_secrets="secrets" in fields,

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import ClassVar, Final, Self
 
 from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
 from swarmbus.kit.model.task_declarations import RestoreTask, SystemTask, VolumeTask
@@ -31,6 +33,10 @@ class Backup(VolumeTask, frozen=True, kw_only=True):
     """The destination as the user wrote it, followed by the backup store's port if it is a directory on a node."""
     keep: tuple[str, ...] = ()
     """Retention flags for restic, such as ``--keep-daily=7``."""
+
+    @property
+    def to(self) -> str:
+        return next(iter(self.destination), "")
 
 
 class Restore(RestoreTask, frozen=True, kw_only=True):
@@ -63,8 +69,20 @@ class BackupStore(SystemTask, frozen=True, kw_only=True):
         return replace(self, node_id=node_id)
 
 
+def list_backup_jobs(services: Iterable[Service]) -> Iterator[tuple[Service, Backup]]:
+    for service in services:
+        if service.spec.task.copies is not None and isinstance(backup := classify_system_task(service.spec), Backup):
+            yield service, backup
+
+
+def get_backup(job: ServiceSpec) -> Backup:
+    backup = classify_system_task(job)
+    assert isinstance(backup, Backup), "the caller found the job by its kind"
+    return backup
+
+
 def is_cluster_job(spec: ServiceSpec) -> bool:
-    """Return whether a service is a backup job that the leader maintains (``core/cluster_jobs.py``)."""
+    """Return whether a service is a backup job that copies a volume to the cluster's destination."""
     return is_background_copy(spec.task) and isinstance(classify_system_task(spec), Backup)
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from swarmbus.features.databases.workflows.remote_backup import list_jobs
 from swarmbus.kit.model.objects import Service
 from tests.support.nodes.database_cluster import MARKS, database_cluster
 from tests.support.nodes.database_commands import Databases
+from tests.support.simulated.backup_policies import list_database_jobs
 from tests.support.waiting import wait_until
 
 pytestmark = [*MARKS, pytest.mark.slow]
@@ -21,7 +21,7 @@ def test_valkey_of_operator_is_backed_up_until_its_removal(tmp_path: Path) -> No
         admin, team = Databases(cluster.get_socket()), Databases(cluster.get_socket("team"), cluster.manager.wrapper)
 
         def find_jobs() -> list[Service]:
-            return list_jobs(client.services.list(), "team_cache")
+            return list_database_jobs(client.services.list(), "team_cache")
 
         team.run("create", "team_cache", "--engine", "valkey", "--stack", "team")
         team.run("connect", "team_cache", "set", "cart", "full")

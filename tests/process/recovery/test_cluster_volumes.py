@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from swarmbus.client.client import Client
+from swarmbus.features.recovery.workflows.volume_recovery import list_volume_items, recover_volume
 from swarmbus.features.volume_backups.core.data_items import RecoveredItem
 from swarmbus.features.volume_backups.workflows.cluster_copies import fetch_cluster_sources
-from swarmbus.features.volume_backups.workflows.volume_recovery import list_volume_items, recover_volume
 from swarmbus.kit.model.objects import Object
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.process.volume_backups.test_volume_backup_destinations import run_volume_command, secret

@@ -155,7 +155,7 @@ volumes:
     assert f"= leave service {job}: {backed_up}" in node.swarmctl(*plan)
     file.write_text(file.read_text().replace("0 4", "0 5"))
     assert f"~ update service {job}: " in node.swarmctl(*plan)
-    assert "changes mode.schedule.cron" in node.swarmctl(*plan)
+    assert "; schedule: 0 4 * * * (UTC) -> 0 5 * * * (UTC)" in node.swarmctl(*plan)
     assert "backed up" in run_volume_command(node, "backup", "shop_data")
 
 

@@ -10,8 +10,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases import cluster_backups
-from swarmbus.features.databases.core import definitions
+from swarmbus.features.databases.core import cluster_backups, definitions
 from swarmbus.features.databases.core.archive_manifest import FORMAT, MANIFEST_FILE, BaseBackup, Manifest
 from swarmbus.features.databases.core.archive_progress import PROGRESS_FILE, ArchiveProgress, Heartbeat, extend_idle_run
 from swarmbus.features.databases.core.remote_copies import RemoteCopy, build_copy_tags
@@ -20,7 +19,6 @@ from swarmbus.features.databases.records import Database, Engine, RemoteBackup, 
 from swarmbus.features.databases.task_contract import APPEND_DIRECTORY, Period
 from swarmbus.features.databases.workflows import downloads, remote_backup, restore_sources
 from swarmbus.features.databases.workflows.status import fetch_statuses
-from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs
 from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
 from swarmbus.features.volume_backups.records import EXTRA_TAGS, SKIP_UNCHANGED
@@ -31,6 +29,7 @@ from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, RESULT
 from swarmbus.kit.state.transaction import build_update_op
 from tests.shell.databases.test_archiver_moves import ARCHIVER, SINGLE, Cluster
 from tests.shell.databases.test_restore_sources import FULL, TAGS
+from tests.support.simulated.backup_policies import create_cluster_job, list_wanted_jobs
 from tests.unit.databases import test_database_safeguards as safeguards
 from tests.unit.databases.test_database_members import CONFINED, DATABASE, INSTANCE, NAME
 
@@ -45,9 +44,7 @@ def list_copied(cluster: Cluster) -> list[str]:
 
 
 def add_job(cluster: Cluster, as_of: float) -> str:
-    (spec,) = list_wanted_jobs(cluster.state, DESTINATION)
-    cluster.create_service(spec)
-    job = cluster.service(spec.annotations.name)
+    job = cluster.service(create_cluster_job(cluster, DESTINATION))
     cluster.write(build_update_op(replace(job, job_status=JobStatus(saved=(SavedVolume(id="abcd", at=as_of),)))))
     return job.name
 
@@ -68,19 +65,19 @@ def test_definition_of_operator_does_not_select_archive_without_their_archiver()
     task = replace(archiver.spec.task, container=replace(archiver.spec.task.container, mounts=()))
     cluster.write(build_update_op(replace(archiver, spec=replace(archiver.spec, task=task))))
     assert not list_copied(cluster)
-    assert "is not copied" in next(cluster_backups.PART.list_coverage(cluster.state, cluster.now + 600)).problem
+    assert "is not copied" in next(cluster_backups.list_database_coverage(cluster.state, cluster.now + 600)).problem
 
 
 def test_shared_instance_has_one_job_and_preview_has_none() -> None:
     cluster = safeguards.Cluster()
     cluster.add(replace(CACHE, name="cache-old", port=30601, is_stopped=True))
-    (stopped,) = cluster_backups.PART.list_jobs(cluster.state, DESTINATION)
+    (stopped,) = cluster_backups.list_database_policies(cluster.state)
     cluster.add(CACHE)
     instance = definitions.build_instance("pr_db", Engine.VALKEY, 9, "0b")
     cluster.add(replace(CACHE, name="pr_db", stack="pr", port=30602, instance=instance, is_preview=True))
-    (running,) = cluster_backups.PART.list_jobs(cluster.state, DESTINATION)
-    assert "cache.database" in running.task.container.command
-    assert (stopped.task.copies.before, running.task.copies.before) == ("", "swarmctl db task write-copy")
+    (running,) = cluster_backups.list_database_policies(cluster.state)
+    assert running.repository == "cache.database"
+    assert (stopped.copy.before, running.copy.before, running.copy.after) == ("", "swarmctl db task write-copy", "")
 
 
 @pytest.mark.parametrize("lag_s", [10, 400])
@@ -89,7 +86,7 @@ def test_copy_of_stalled_archive_is_stale_although_job_succeeds(monkeypatch: pyt
     cluster.advance_time(600)
     add_job(cluster, as_of := cluster.now - lag_s)
     monkeypatch.setattr(cluster_backups, "get_backed_up_time", lambda *_: cluster.now)
-    (item,) = cluster_backups.PART.list_coverage(cluster.state, cluster.now - lag_s / 2)
+    (item,) = cluster_backups.list_database_coverage(cluster.state, cluster.now - lag_s / 2)
     assert (item.as_of, "no later commit" in item.problem) == (as_of, lag_s == 400)
 
 

@@ -21,7 +21,7 @@ from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.features.databases.cli.db import COMMANDS
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.operator_backups import JobRequest, list_due_job_updates
-from swarmbus.features.databases.core.remote_copies import RemoteCopy, build_copy_tags
+from swarmbus.features.databases.core.remote_copies import RemoteCopy, build_copy_tags, parse_copy_tags
 from swarmbus.features.databases.records import (
     Access,
     ArchiveOrigin,
@@ -33,7 +33,7 @@ from swarmbus.features.databases.records import (
     Unfinished,
 )
 from swarmbus.features.databases.task_contract import PROGRAM, Program
-from swarmbus.features.databases.workflows import availability, changes, downloads, lifecycle, remote_backup, removal
+from swarmbus.features.databases.workflows import availability, changes, downloads, lifecycle, removal
 from swarmbus.features.databases.workflows.archiver_moves import (
     MOVE_ARCHIVER,
     SWITCH_ARCHIVE,
@@ -42,6 +42,7 @@ from swarmbus.features.databases.workflows.archiver_moves import (
     MoveCheckpoint,
 )
 from swarmbus.features.databases.workflows.operator_backups import UPDATE_JOB
+from swarmbus.features.volume_backups.core.stored_policies import read_policy
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.security.users import UserRole
@@ -52,6 +53,7 @@ from swarmbus.operations.stacks import record_expiry
 from swarmbus.operations.stored.kinds import Journal
 from tests.shell.databases.test_database_operations import CASES, MEMBERS, POSITION, Cluster, Step, convert
 from tests.shell.databases.test_database_operations import replace_programs as replace_programs
+from tests.support.simulated.backup_policies import list_database_jobs
 from tests.unit.databases import test_database_safeguards as safeguards
 
 ADMIN, OPERATOR = CallerInfo(), CallerInfo(role=UserRole.OPERATOR, stacks=("shop", "blog"))
@@ -176,8 +178,8 @@ def test_data_keeps_its_isolation_and_backups_through_fork_promotion_and_removal
         assert (each.is_confined, each.is_public, each.history_days, each.remote_backup) == (True, False, 30, None)
     assert not cluster.state.configs
     assert list_copied(cluster) == {copy.instance.archive_volume, other.instance.archive_volume}
-    (job,) = remote_backup.list_jobs(cluster.state.services.values(), "prod")
-    tags = remote_backup._read_tags(job.spec)
+    (job,) = list_database_jobs(cluster.state.services.values(), "prod")
+    tags = parse_copy_tags(read_policy(cluster.state, job).tags)
     assert (tags.is_confined, tags.history, tags.list_terms()[-1].volume) == (
         True,
         prod.instance.archive_volume,
@@ -232,10 +234,10 @@ def test_update_changes_only_access_and_history_that_flags_name() -> None:
 
 def test_valkey_is_backed_up_from_dump_to_other_node() -> None:
     cluster = build_cluster(define("cache", Engine.VALKEY), nodes=2)
-    (job,) = remote_backup.list_jobs(cluster.state.services.values(), "cache")
+    (job,) = list_database_jobs(cluster.state.services.values(), "cache")
     assert job.spec.task.copies.before.endswith(Program.WRITE_COPY)
     node_id = cluster.run(partial(lifecycle.find_volume_node, volume=job.spec.task.copies.name))
-    assert not remote_backup._read_destination(job).to.startswith(node_id)
+    assert not read_policy(cluster.state, job).to.startswith(node_id)
 
 
 def test_leader_creates_and_removes_backup_job_of_confined_valkey() -> None:

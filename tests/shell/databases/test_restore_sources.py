@@ -227,9 +227,9 @@ def test_move_downloads_copy_to_able_node_once_resolved_branch_has_expired(monke
     context.list_nodes.return_value = [Mock(id="unable"), Mock(id="able")]
     monkeypatch.setattr(downloads, "download_copy", AsyncMock())
     job = Mock(job_status=None)
-    job.spec.task.copies.name = TAGS.volume
-    monkeypatch.setattr(remote_backup, "find_job", AsyncMock(return_value=job))
-    monkeypatch.setattr(downloads, "get_job_settings", lambda _: RemoteBackup(to="s3://host/bucket"))
+    monkeypatch.setattr(remote_backup, "find_jobs", AsyncMock(return_value=(job, job)))
+    monkeypatch.setattr(downloads, "get_backup", lambda _: RemoteBackup(to="s3://host/bucket"))
+    monkeypatch.setattr(downloads, "get_backed_up_volume", lambda _: TAGS.volume)
     monkeypatch.setattr(downloads.jobs, "get_job_repository", Mock())
 
     def download(periods: str, is_superseded: bool) -> bool:

@@ -19,7 +19,7 @@ from swarmbus.features.recovery.workflows import enable
 from swarmbus.features.recovery.workflows.settings import write_settings
 from swarmbus.features.recovery.workflows.state_store import DestinationUnreachable
 from swarmbus.features.volume_backups.core.cluster_location import Predecessor
-from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
+from swarmbus.features.volume_backups.policies import JobOverrides
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.model.objects import Object, Secret
 from swarmbus.kit.model.security.users import User, UserRole

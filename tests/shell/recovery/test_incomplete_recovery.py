@@ -18,7 +18,7 @@ from swarmbus.features.recovery.records import Mode, Settings
 from swarmbus.features.recovery.workflows import recover, settings
 from swarmbus.features.recovery.workflows.enable import disable_backups
 from swarmbus.features.recovery.workflows.state_store import SavedImage, SavedState
-from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
+from swarmbus.features.volume_backups.policies import JobOverrides
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Extension
 from swarmbus.kit.model.paused_activities import with_all_paused

@@ -292,10 +292,11 @@ def test_canceled_restore_test_stops_running_restore(cluster: Cluster, monkeypat
 @pytest.mark.parametrize(("is_moved", "expected"), [(False, "4f2a9c1e"), (True, "changed the destination")])
 def test_volume_backup_reports_run_that_replaced_its_own(cluster: Cluster, is_moved: bool, expected: str) -> None:
     def start_later_run() -> None:
-        cluster.server.commit(build_update_op(replace(cluster.job, job_status=JobStatus(iteration=1))))
+        later = cluster.job.job_status.iteration + 1
+        cluster.server.commit(build_update_op(replace(cluster.job, job_status=JobStatus(iteration=later))))
         if is_moved:
             cluster.change_destination()
-        cluster.complete_run(cluster.job, iteration=1)
+        cluster.complete_run(cluster.job, iteration=later)
 
     def run(_: str) -> None:
         cluster.server.before[control.GET_SERVICE.name] = start_later_run

@@ -15,28 +15,27 @@ from msgspec.structs import replace
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.dispatcher.core.local_volumes.affinity import build_former_node, get_or_build_copy
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
-from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs
+from swarmbus.features.volume_backups.core.policy_changes import format_settings
+from swarmbus.features.volume_backups.core.policy_import import import_policy
 from swarmbus.features.volume_backups.core.snapshot_selection import SET_ASIDE
-from swarmbus.features.volume_backups.records import KEEP_CURRENT, PREFERS_DUMP, SAVE
-from swarmbus.features.volume_backups.system_tasks import Restore
+from swarmbus.features.volume_backups.core.stored_policies import POLICIES
+from swarmbus.features.volume_backups.records import KEEP_CURRENT, PREFERS_DUMP, REQUEST, SAVE
+from swarmbus.features.volume_backups.system_tasks import Restore, list_backup_jobs
 from swarmbus.features.volume_backups.workflows import restore
-from swarmbus.features.volume_backups.workflows.jobs import (
-    list_backup_jobs,
-    spares_other_snapshots,
-    with_request,
-)
-from swarmbus.features.volume_backups.workflows.settings import format_settings, get_job_settings
 from swarmbus.features.volume_moves.system_tasks import RECEIVE, MoveReceive
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service
-from swarmbus.kit.model.specs import ReplicatedJob, VolumeCopy
+from swarmbus.kit.model.security.system_secrets import build_secret_reference
+from swarmbus.kit.model.spec_edits import replace_container, replace_labels
+from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.shell.volumes.test_swarmctl_volumes import Text, add, nodes, run_cli
 from tests.support.fakes.control_server import ServedSocket
+from tests.support.simulated.backup_policies import list_wanted_jobs, record_migration
 from tests.unit.volume_backups.test_cluster_jobs import DESTINATION, KEY
 
 CREATE = (
@@ -59,6 +58,7 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Text) -> Ite
     """A cluster with the volume data, and a user's service that has the name of its backup job."""
     control_socket = ServedSocket(tmp_path / "control.sock")
     monkeypatch.setenv("SWARM_SOCKET", control_socket.path)
+    control_socket.call(lambda server: server.commit(record_migration(server.state)))
     add(control_socket, "alpha", "data", pinned=True)
     (tmp_path / "value").write_text("value")
     for name in ("one", "two"):
@@ -76,6 +76,12 @@ def back_up(capsys: Text, flags: str, code: int = CommandExitCode.OK) -> str:
 def job(served: ServedSocket) -> Service:
     [(service, _)] = list_backup_jobs(served.server.state.services.values())
     return service
+
+
+def store_without_record(served: ServedSocket, spec: ServiceSpec) -> None:
+    service = job(served)
+    record = POLICIES.find(served.server.state, service.id)
+    served.call(lambda server: server.commit(build_remove_op(record), build_update_op(replace(service, spec=spec))))
 
 
 @pytest.mark.parametrize(
@@ -101,7 +107,7 @@ def test_backup_update_changes_and_prints_only_specified_settings(
     served: ServedSocket, capsys: Text, flags: str, changes: dict[str, str]
 ) -> None:
     printed = [line.strip() for line in back_up(capsys, flags).splitlines() if " -> " in line]
-    assert format_settings(get_job_settings(job(served).spec)) == CREATED | changes
+    assert format_settings(import_policy(job(served).spec)) == CREATED | changes
     assert ("--still" in job(served).spec.task.container.command) is ("stop" in changes)
     assert printed == [f"{name}: {CREATED[name]} -> {value}" for name, value in changes.items()]
 
@@ -127,21 +133,21 @@ def test_backup_update_rejects_flags_that_it_cannot_apply(
     assert job(served) == before
 
 
-def test_backup_update_preserves_changes_made_with_service_update(served: ServedSocket, capsys: Text) -> None:
+def test_backup_update_preserves_changes_made_before_job_had_record(served: ServedSocket, capsys: Text) -> None:
     service = job(served)
     mode, task = service.spec.mode, service.spec.task
     assert isinstance(mode, ReplicatedJob)
     assert mode.schedule is not None
     spec = replace(
-        service.spec,
+        replace_labels(service.spec, {}),
         mode=replace(mode, schedule=replace(mode.schedule, suspended=True)),
         task=replace(task, container=replace(task.container, env=("GOMAXPROCS=1",))),
     )
-    served.call(lambda server: server.commit(build_update_op(replace(service, spec=spec))))
+    store_without_record(served, spec)
     back_up(capsys, "--to s3://host/bucket --schedule '0 3 * * *'")
     updated = job(served).spec
-    forced = replace(spec, task=replace(spec.task, force_update=task.force_update + 1))
-    assert updated == with_request(forced, updated.task.container.env[-1].partition("=")[2])
+    assert (updated.mode, updated.task.force_update) == (spec.mode, task.force_update + 1)
+    assert [each.partition("=")[0] for each in updated.task.container.env] == ["GOMAXPROCS", REQUEST]
 
 
 def test_stack_deploy_changes_only_backup_settings_that_stack_file_specifies(
@@ -160,32 +166,32 @@ def test_stack_deploy_changes_only_backup_settings_that_stack_file_specifies(
     assert change in deployed
     assert "x-backup doesn't set it: keep: 90d" in deployed
     expected = CREATED | {"schedule": "0 5 * * * (Europe/Berlin)"}
-    assert format_settings(get_job_settings(job(served).spec)) == expected
+    assert format_settings(import_policy(job(served).spec)) == expected
     run("deploy", "before: '', secrets: {}", "-d")
-    assert format_settings(get_job_settings(job(served).spec)) == expected | {"before": "none", "secrets": "none"}
+    assert format_settings(import_policy(job(served).spec)) == expected | {"before": "none", "secrets": "none"}
 
 
 def test_existing_snapshots_are_pruned_only_when_keep_option_is_given(served: ServedSocket, capsys: Text) -> None:
-    assert not spares_other_snapshots(job(served).spec)
+    assert not import_policy(job(served).spec).retention_tag
     assert "are not deleted until you set keep" in back_up(capsys, "--to s3://host/other")
     back_up(capsys, "--schedule @daily")
-    assert spares_other_snapshots(job(served).spec)
+    assert import_policy(job(served).spec).retention_tag
     assert "keep applies to all snapshots" in back_up(capsys, "--keep 90d")
     back_up(capsys, "--to s3://host/other")
-    assert not spares_other_snapshots(job(served).spec)
+    assert not import_policy(job(served).spec).retention_tag
     run_cli(capsys, "service", "rm", job(served).name)
     assert "are not deleted until you set keep" in back_up(capsys, "--to s3://host/other")
-    assert spares_other_snapshots(job(served).spec)
+    assert import_policy(job(served).spec).retention_tag
 
 
 def test_new_destination_retains_key_of_job_and_drops_its_keep_current_request(
     served: ServedSocket, capsys: Text
 ) -> None:
+    spec, other_key = job(served).spec, served.server.state.find_secret_by_name("two")
+    store_without_record(served, replace_container(spec, secrets=(build_secret_reference(other_key, "backup-key"),)))
     back_up(capsys, "--keep-current")
     before = job(served).spec.task.container
-    key = next(each for each in served.server.state.secrets.values() if each.name == "backup-key")
-    renamed = replace(key, spec=replace(key.spec, annotations=replace(key.spec.annotations, name="old-key")))
-    served.call(lambda server: server.commit(build_remove_op(key)) and server.commit(create(renamed)))
+    assert [each.secret_name for each in before.secrets] == ["two"]
     back_up(capsys, "--to s3://host/other")
     after = job(served).spec.task.container
     assert (after.secrets, [KEEP_CURRENT in repr(each.env) for each in (before, after)]) == (
@@ -232,7 +238,7 @@ def test_backups_stored_on_removed_node_are_neither_listed_nor_restored(served: 
     assert run_cli(capsys, "volume", "backups", "-q", "data") == "0123abcd\n"
     container = replace(service.spec.task.container, command=(*SAVE, "data", "removed:/srv/backup", "30000"))
     spec = replace(service.spec, task=replace(service.spec.task, container=container))
-    served.call(lambda server: server.commit(build_update_op(replace(job(served), spec=spec))))
+    store_without_record(served, spec)
     listed = run_cli(capsys, "volume", "backups", "-q", "data")
     assert "data has no backup" in listed
     assert "0123abcd" not in listed

@@ -21,7 +21,8 @@ from swarmbus import (
     restore_volume,
 )
 from swarmbus.features.swarm_migration.workflows.clusters import _fetch_volume_placement_state
-from swarmbus.features.volume_backups.workflows.settings import format_settings, get_job_settings
+from swarmbus.features.volume_backups.core.policy_changes import format_settings
+from swarmbus.features.volume_backups.core.policy_import import import_policy
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.states import TaskState
@@ -52,7 +53,7 @@ def test_updating_volume_backup_changes_only_specified_settings(client: Blocking
     def settings(**options: object) -> dict[str, str]:
         result = back_up_volume(client, "data", detach=True, **options)
         assert result.snapshot is None
-        return format_settings(get_job_settings(result.job.spec))
+        return format_settings(import_policy(result.job.spec))
 
     client.secrets.create(SecretSpec(annotations=Annotations(name="nas"), data=b"value"))
     created = settings(

@@ -14,6 +14,8 @@ from swarmbus.dispatcher.core.local_volumes.requests import list_with_backups, p
 from swarmbus.dispatcher.core.local_volumes.warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.planning.changed_view import ViewWithPendingChanges
 from swarmbus.features.volume_backups.core.status import find_backup_problems
+from swarmbus.features.volume_backups.core.stored_policies import list_policies, update_policy
+from swarmbus.features.volume_backups.policies import LIST_POLICIES, UPDATE_POLICY, PolicyList, UpdatePolicyRequest
 from swarmbus.features.volume_moves.core.plans import plan_volume_move
 from swarmbus.kit.bus.api import Context
 from swarmbus.kit.bus.rpc import Table as Methods
@@ -45,6 +47,16 @@ class Volumes:
         server.register(table, volumes.PLAN_VOLUME_MOVE, self._plan_move)
         server.register(table, volumes.KEEP_VOLUME, self._pin)
         server.register(table, volumes.REMOVE_LOCAL_VOLUME, self._remove_local)
+        server.register(table, LIST_POLICIES, lambda *_: PolicyList(policies=list_policies(server.state)))
+        server.register(table, UPDATE_POLICY, self._update_policy)
+
+    def _update_policy(self, context: Context, request: UpdatePolicyRequest) -> control.ServiceReply:
+        server = self._server
+        result = update_policy(server.state, request, server.ids.new("service"), 0.0)
+        server.commit(*result.ops)
+        if server.runs_tasks:
+            server.run(result.obj.id)
+        return control.ServiceReply(service=server.state.services[result.obj.id])
 
     def _list(self, context: Context, request: control.ListRequest) -> volumes.VolumeList:
         return volumes.VolumeList(volumes=list_volumes(self._server.state, request.filters))

@@ -21,6 +21,7 @@ from swarmbus.dispatcher.shell.linearizable_reads import ReadBarrier
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.watches import WatchStreams
 from swarmbus.features.databases.handlers import register_handlers
+from swarmbus.features.volume_backups import controller as backup_policies
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.bus.rpc import Table
 from swarmbus.kit.lifecycle.app import AppDependencies
@@ -140,6 +141,7 @@ def methods_of(
     requests = RequestProcessor(table, runtime, store, swarm.state, reads, _Leader(swarm, raft))
     ControlApi(requests, watches).serve()
     register_handlers(requests)
+    backup_policies.register_handlers(requests)
     requests.list(
         TASK_REPORTS, lambda request: [TaskReportsReply()] if reports is None else reports.query(request, swarm.now)
     )

@@ -7,19 +7,30 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.services import update_service
 from swarmbus.dispatcher.core.permissions.reserved_labels import service_label_denial
+from swarmbus.features.volume_backups.core.policy_changes import apply_options, build_default_policy
+from swarmbus.features.volume_backups.core.policy_import import import_policy
 from swarmbus.features.volume_backups.records import KEY, STORE
-from swarmbus.features.volume_backups.spec.destinations import parse_destination
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, TESTED_VOLUME, BackupStore
 from swarmbus.features.volume_backups.workflows import jobs
+from swarmbus.features.volume_backups.workflows.repositories import BackupRepository
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.messages.control import UpdateServiceRequest
 from swarmbus.kit.messages.redaction import redact_for_role
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.security.host_access import task_host_access
+from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.specs import Annotations, ContainerSpec, Placement, SecretSpec, ServiceSpec, TaskSpec
+from swarmbus.kit.model.specs import (
+    Annotations,
+    ContainerSpec,
+    Placement,
+    SecretSpec,
+    ServiceSpec,
+    TaskSpec,
+    VolumeCopy,
+)
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL, declare_system_task, read_declaration
 from swarmbus.kit.model.workloads.confinement import CONFINED
@@ -34,9 +45,10 @@ from swarmbus.kit.model.workloads.system_tasks import (
 from swarmbus.kit.state.state import StoreState
 from swarmbus.kit.state.transaction import Transaction, create
 from swarmbus.operations.images.push import build_image_store_spec
+from tests.support.simulated.backup_policies import build_job
 
 DATA = VolumeKey(engine="docker", name="data")
-GIVEN = (jobs.build_secret_reference(Secret(id="key", spec=SecretSpec(annotations=Annotations(name=KEY))), KEY),)
+GIVEN = (build_secret_reference(Secret(id="key", spec=SecretSpec(annotations=Annotations(name=KEY))), KEY),)
 SLEEPER = ServiceSpec(
     annotations=Annotations(name="any"), task=TaskSpec(driver="process", container=ContainerSpec(command=("sleep",)))
 )
@@ -47,16 +59,16 @@ def with_container(spec: ServiceSpec, **fields: object) -> ServiceSpec:
 
 
 def configure(spec: ServiceSpec, to: str = "s3://host/one", **fields: object) -> ServiceSpec:
-    options = BackupOptions(to=to, destination=parse_destination(to), **{"cron": "@daily", **fields})
-    return jobs.apply_backup_options(spec, options, (to,), GIVEN)
+    options = BackupOptions(to=to, **{"cron": "@daily", **fields})
+    return build_job(spec.annotations.name, apply_options(import_policy(spec), options), spec)
 
 
 def build_restore(env: dict[str, str]) -> ServiceSpec:
-    source = jobs.BackupRepository("data", ("s3://host/one",), GIVEN)
+    source = BackupRepository("data", ("s3://host/one",), GIVEN)
     return jobs.build_restore_job_spec("restore-data", DATA, source, (), (), env)
 
 
-JOB = configure(jobs.build_default_backup_job((), DATA))
+JOB = configure(build_job("backup-data", build_default_policy(VolumeCopy(name=DATA.name, engine=DATA.engine), "data")))
 OLD_JOB = with_container(JOB, labels={})
 EDITED_JOB = with_container(JOB, command=(*JOB.task.container.command[:-1], "s3://host/two"))
 

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.control.secrets_configs import remove_secret_or_config
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.features.recovery.core import settings
+from swarmbus.features.recovery.core.cluster_policies import list_plain_volumes
 from swarmbus.features.recovery.core.progress import Progress, RecoveryRequest, encode_progress, list_system_secrets
 from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode
 from swarmbus.features.recovery.workflows import settings as stored_settings
-from swarmbus.features.volume_backups.core.cluster_jobs import list_plain_volumes
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows import stack_jobs
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
@@ -80,13 +80,13 @@ def test_expiry_record_excludes_only_volumes_that_expire(age_s: int, is_mounted:
     spec = ConfigSpec(annotations=Annotations(name=group_record_name(DATA.name), labels=end.labels), data=b"x")
     record = Config(id="end", meta=Meta(created_at=volume.held.made_at + age_s), spec=spec)
     services = cluster.state.services.values() if is_mounted else cluster.jobs
-    assert (DATA in list_plain_volumes(services, [volume], [record])) is is_copied
+    assert (DATA in list_plain_volumes([*services, volume, record])) is is_copied
 
 
 def test_bug_in_job_planning_is_issue_and_keeps_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     before = cluster.jobs
-    monkeypatch.setattr(settings, "list_wanted_jobs", Mock(side_effect=AssertionError))
+    monkeypatch.setattr(settings, "list_wanted_policies", Mock(side_effect=AssertionError))
     cluster.become_leader()
     cluster.advance_time(5)
     assert cluster.jobs == before

@@ -10,10 +10,10 @@ import pytest
 
 from swarmbus.dispatcher.core.allocator.volume_driver_steps import Delete
 from swarmbus.dispatcher.shell.volumes import VolumeOperationRunner
+from swarmbus.features.recovery.workflows.volume_recovery import list_volume_items
 from swarmbus.features.volume_backups.core.data_items import ProblemKind, RecoverySource
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
 from swarmbus.features.volume_backups.workflows import cluster_copies
-from swarmbus.features.volume_backups.workflows.volume_recovery import list_volume_items
 from swarmbus.kit.model.objects import Meta, Service, Volume
 from swarmbus.kit.model.paused_activities import Activity
 from swarmbus.kit.model.specs import Annotations, DriverConfig, ServiceSpec

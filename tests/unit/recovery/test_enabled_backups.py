@@ -22,7 +22,9 @@ from swarmbus.features.recovery.kit_file import Kit
 from swarmbus.features.recovery.messages import READ_KIT_SECRETS, BackupReport, KitSecretsRequest
 from swarmbus.features.recovery.records import Loss, Mode, Settings, Status, UploadStatus
 from swarmbus.features.recovery.workflows import enable
-from swarmbus.features.volume_backups.records import LOST_SNAPSHOT, OVERRIDES_LABEL, UNREACHABLE_EXIT_CODE
+from swarmbus.features.volume_backups.core.cluster_jobs import override_settings
+from swarmbus.features.volume_backups.records import LOST_SNAPSHOT, UNREACHABLE_EXIT_CODE
+from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.features.volume_backups.task_messages import format_inconsistency
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
@@ -48,6 +50,7 @@ from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from tests.support.components.user_requests import build_spec, list_objects, send
 from tests.support.running import run_async
+from tests.support.simulated.backup_policies import change_policy
 from tests.support.simulated.convergence import MemorySwarm, a_node, a_service_spec
 from tests.unit.dispatcher.test_issues import issues
 from tests.unit.dispatcher.test_volume_pinning import with_volume
@@ -180,9 +183,7 @@ def test_enable_does_not_wait_for_schedule_of_job_that_stops_tasks(monkeypatch: 
     cluster = Cluster()
     cluster.finish_jobs()
     [job] = cluster.jobs
-    annotations = replace(job.spec.annotations, labels={**job.spec.annotations.labels, OVERRIDES_LABEL: "hooks"})
-    task = replace(job.spec.task, copies=replace(job.spec.task.copies, stop=True))
-    cluster.write(build_update_op(replace(job, spec=replace(job.spec, annotations=annotations, task=task))))
+    change_policy(cluster, job.name, lambda policy: override_settings(policy, BackupOptions(stop=True)))
     cluster.settings = replace(cluster.settings, to="s3://s3.example.org/new")
     cluster.store(cluster.settings)
     cluster.record_upload()

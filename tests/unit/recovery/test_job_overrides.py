@@ -6,22 +6,28 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.features.recovery.core.catalog import StateDetails
+from swarmbus.features.recovery.core.cluster_policies import collect_overrides
 from swarmbus.features.recovery.core.settings import find_settings
 from swarmbus.features.recovery.core.state_capture import CapturedState
 from swarmbus.features.recovery.records import Mode
-from swarmbus.features.volume_backups.core.cluster_jobs import collect_overrides
+from swarmbus.features.volume_backups.core.cluster_jobs import override_settings
+from swarmbus.features.volume_backups.core.policy_changes import format_settings
+from swarmbus.features.volume_backups.core.policy_import import import_policy
+from swarmbus.features.volume_backups.core.stored_policies import POLICIES, read_policy
 from swarmbus.features.volume_backups.spec.options import BackupOptions, build_backup_schedule
-from swarmbus.features.volume_backups.workflows.cluster_copies import override_settings
-from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.model.objects import Object
 from swarmbus.kit.model.specs import ReplicatedJob, VolumeCopy
-from swarmbus.kit.state.transaction import build_update_op
+from tests.support.simulated.backup_policies import change_policy
 from tests.unit.recovery.test_enabled_backups import Cluster
 from tests.unit.volume_backups.test_backup_state import job_spec
 
 
 def list_saved(cluster: Cluster) -> tuple[Object, ...]:
-    return (*cluster.state.services.values(), *cluster.state.local_volumes.values())
+    return (
+        *cluster.state.services.values(),
+        *cluster.state.local_volumes.values(),
+        *filter(POLICIES.get_key, cluster.state.resources.values()),
+    )
 
 
 def compute_digest(cluster: Cluster) -> str:
@@ -31,7 +37,7 @@ def compute_digest(cluster: Cluster) -> str:
 
 
 def check_recoveries(lost: Cluster) -> None:
-    expected = get_job_settings(lost.jobs[0].spec)
+    expected = read_policy(lost.state, lost.jobs[0])
     for to in ("s3://host/second", "s3://host/third"):
         new = Cluster(None)
         settings = replace(new.settings, to=to, job_overrides=collect_overrides(list_saved(lost), {}, ()))
@@ -39,8 +45,11 @@ def check_recoveries(lost: Cluster) -> None:
         assert not new.jobs
         new.store(settings)
         [job] = new.jobs
-        assert (get_job_settings(job.spec), job.spec_version) == (replace(expected, to=f"{to}/cluster"), 1)
-        assert bool(new.state.tasks_of_service(job.id)) != expected.stop
+        assert (format_settings(import_policy(job.spec)), job.spec_version) == (
+            format_settings(expected) | {"to": f"{to}/cluster"},
+            1,
+        )
+        assert bool(new.state.tasks_of_service(job.id)) != expected.copy.stop
         assert not find_settings(new.state).job_overrides
         lost = new
 
@@ -51,7 +60,9 @@ def check_recoveries(lost: Cluster) -> None:
 def test_settings_of_admin_are_uploaded_and_recovered(options: dict[str, object]) -> None:
     lost = Cluster()
     [job], digest = lost.jobs, compute_digest(lost)
-    lost.write(build_update_op(replace(job, spec=override_settings(job.spec, BackupOptions(**options)))))
+    change_policy(lost, job.name, lambda policy: replace(policy, run=replace(policy.run, upload="forced")))
+    assert compute_digest(lost) == digest
+    change_policy(lost, job.name, lambda policy: override_settings(policy, BackupOptions(**options)))
     assert compute_digest(lost) != digest
     check_recoveries(lost)
 

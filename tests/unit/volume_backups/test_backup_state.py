@@ -37,6 +37,7 @@ from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES
 from swarmbus.kit.model.workloads.system_tasks import find_system_volume, is_system_volume
 from swarmbus.kit.state.transaction import create
 from swarmbus.web.core.storage_view import StorageObjects, build_storage_view
+from tests.support.simulated.backup_policies import change_policy
 from tests.support.simulated.convergence import a_service_spec
 from tests.support.simulated.diagnosis import why
 from tests.unit.dispatcher.test_issues import issues
@@ -245,8 +246,7 @@ def test_failed_cleanup_is_reported_as_warning(cluster: Cluster) -> None:
 
 
 def test_backups_at_previous_destination_are_not_counted(cluster: Cluster) -> None:
-    spec = cluster.swarm.service("job").spec
-    cluster.swarm.update_service("job", replace(spec, task=job_spec("s3://host/bucket").task))
+    change_policy(cluster.swarm, "job", lambda policy: replace(policy, destination=("s3://host/bucket",)))
     cluster.swarm.become_leader()
     cluster.swarm.settle()
     assert (cluster.columns(), cluster.snapshots_on_dashboard()) == (("never", "-"), [])

@@ -28,6 +28,8 @@ from swarmbus.kit.model.specs import (
     VolumeCopy,
 )
 from swarmbus.kit.model.states import Availability, RestartCondition, TaskState
+from swarmbus.operations.scaling import with_forced_update
+from tests.support.simulated.backup_policies import change_policy, reopen_migration
 from tests.support.simulated.convergence import MemorySwarm, a_service_spec
 from tests.unit.dispatcher.test_volume_pinning import a_database, active_tasks, with_volume
 from tests.unit.volume_moves.test_volume_move_groups import cluster_with, mounting
@@ -139,11 +141,9 @@ def test_job_status_records_snapshots_and_sizes() -> None:
     status = swarm.service("backup").job_status
     assert status is not None
     assert status.saved == (first,)
-    spec = swarm.service("backup").spec
-    swarm.update_service("backup", replace(spec, annotations=replace(spec.annotations, labels={"a": "note"})))
-    swarm.settle()
+    change_policy(swarm, "backup", lambda policy: replace(policy, tags=("note",)))
     assert len(swarm.tasks("backup")) == 1, "updating the job's status must not start a run"
-    swarm.update_service("backup", replace(spec, task=replace(spec.task, force_update=1)))
+    swarm.update_service("backup", with_forced_update(swarm.service("backup").spec))
     swarm.settle()
     second = SavedVolume(id="b", at=2.0, size_bytes=11, stored_bytes=1)
     newest = max(swarm.tasks("backup"), key=lambda task: task.job_iteration)
@@ -183,17 +183,17 @@ def test_force_update_runs_scheduled_job_immediately() -> None:
     swarm.create_service(backup(schedule=LATER))
     swarm.advance_time(5)
     assert not swarm.tasks("backup")
-    spec = swarm.service("backup").spec
-    swarm.update_service("backup", replace(spec, rebalance=True))
+    change_policy(swarm, "backup", lambda policy: replace(policy, tags=("note",)))
     swarm.advance_time(5)
     assert not swarm.tasks("backup"), "other changes must not start a run"
-    swarm.update_service("backup", replace(spec, task=replace(spec.task, force_update=1)))
+    swarm.update_service("backup", with_forced_update(swarm.service("backup").spec))
     swarm.advance_time(5)
     assert len(swarm.tasks("backup")) == 1
 
 
 def test_missing_and_failed_backups_are_reported() -> None:
     swarm, node = a_database()
+    swarm.write(reopen_migration(swarm.state))  # The test edits the job itself.
     [problem] = find_backup_problems(swarm.state)
     assert problem.what == "never backed up: data (db.1)"
     assert "swarmctl volume backup data" in problem.remedy

@@ -11,14 +11,20 @@ from msgspec.structs import replace
 
 from swarmbus.cli.subcommands.events import is_routine_run
 from swarmbus.cli.swarmctl import main
+from swarmbus.features.recovery.core.cluster_policies import list_plain_volumes
+from swarmbus.features.recovery.core.coverage import list_coverage
+from swarmbus.features.recovery.workflows.volume_recovery import select_item
 from swarmbus.features.volume_backups.core.branches import Lineage, Snapshot
-from swarmbus.features.volume_backups.core.cluster_coverage import list_coverage
-from swarmbus.features.volume_backups.core.cluster_jobs import list_plain_volumes, list_wanted_jobs
+from swarmbus.features.volume_backups.core.cluster_jobs import override_settings
 from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import ProblemKind, RecoverySource
 from swarmbus.features.volume_backups.core.listings import Listing, ListingFailure
+from swarmbus.features.volume_backups.core.policy_changes import format_settings
+from swarmbus.features.volume_backups.core.policy_import import import_policy
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
 from swarmbus.features.volume_backups.core.status import find_recovery
+from swarmbus.features.volume_backups.core.stored_policies import list_policies, read_policy
+from swarmbus.features.volume_backups.policies import BackupRun
 from swarmbus.features.volume_backups.records import (
     CONSISTENT,
     KEEP_CURRENT,
@@ -27,10 +33,8 @@ from swarmbus.features.volume_backups.records import (
 )
 from swarmbus.features.volume_backups.spec.options import BackupOptions, build_backup_schedule
 from swarmbus.features.volume_backups.task_messages import ALREADY_PAUSED, EARLIER_INSTANT, format_inconsistency
-from swarmbus.features.volume_backups.workflows.cluster_copies import names_cluster_destination, override_settings
-from swarmbus.features.volume_backups.workflows.jobs import find_backup_job, with_forced_upload, with_keep_current
-from swarmbus.features.volume_backups.workflows.settings import get_job_settings
-from swarmbus.features.volume_backups.workflows.volume_recovery import select_item
+from swarmbus.features.volume_backups.workflows.cluster_copies import names_cluster_destination
+from swarmbus.features.volume_backups.workflows.policies import find_policy
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model.objects import Config, SavedVolume, Secret, Service
 from swarmbus.kit.model.security.system_secrets import build_secret_reference
@@ -39,6 +43,13 @@ from swarmbus.kit.model.states import Availability, TaskState
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, expiry_record_name
 from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.operations.scaling import with_forced_update
+from tests.support.simulated.backup_policies import (
+    change_policy,
+    create_cluster_job,
+    list_wanted_jobs,
+    reopen_migration,
+)
 from tests.support.simulated.convergence import a_service_spec
 from tests.unit.dispatcher.test_issues import issues
 from tests.unit.dispatcher.test_local_volumes import add_copies, pin
@@ -55,8 +66,7 @@ JOB = "cluster-backup-data"
 
 def add_job(swarm):
     swarm.write(create(KEY))
-    [spec] = list_wanted_jobs(swarm.state, DESTINATION)
-    swarm.create_service(spec)
+    create_cluster_job(swarm, DESTINATION)
     return swarm
 
 
@@ -65,7 +75,7 @@ def list_runs(swarm):
 
 
 def run_job(swarm, state=TaskState.COMPLETE, **status):
-    swarm.update_service(JOB, with_forced_upload(swarm.service(JOB).spec))
+    swarm.update_service(JOB, with_forced_update(swarm.service(JOB).spec))
     swarm.advance_time(1)
     [task] = list_runs(swarm)
     swarm.end_task(task, state, **status)
@@ -83,7 +93,7 @@ def test_cluster_job_is_stable_and_is_no_user_of_its_volume(swarm):
     job = swarm.service(JOB)
     assert list_wanted_jobs(swarm.state, DESTINATION) == [job.spec]
     assert not can_mount_volume(job.spec.task, DATA)
-    assert find_backup_job([job], DATA) is None
+    assert find_policy(list_policies(swarm.state), DATA) is None
 
 
 def test_volumes_of_same_name_have_separate_cluster_repositories():
@@ -114,8 +124,8 @@ def test_missing_volume_keeps_its_job_but_gets_no_new_one(swarm):
 def test_expiring_and_unpinned_volumes_are_not_covered(swarm):
     volume, labels = pinned_volume(swarm), StackEnd(stack="data", at=1e9, volumes=("node/data",)).labels
     record = Config(id="c", spec=ConfigSpec(annotations=Annotations(name=expiry_record_name("data"), labels=labels)))
-    assert list_plain_volumes((), [volume], ()) == {DATA: volume}
-    assert list_plain_volumes((), [volume], [record]) == list_plain_volumes((), [replace(volume, kept=False)], ()) == {}
+    assert list_plain_volumes([volume]) == {DATA: volume}
+    assert list_plain_volumes([volume, record]) == list_plain_volumes([replace(volume, kept=False)]) == {}
 
 
 @pytest.mark.parametrize(
@@ -143,25 +153,32 @@ def test_cluster_job_inherits_hooks_but_not_stop(swarm, copy, cron, expected):
         (BackupOptions(keep=()), "* * * * *"),
     ],
 )
-def test_settings_of_admin_survive_reconciliation_and_new_destination(swarm, options, cron):
-    spec = with_forced_upload(with_keep_current(override_settings(swarm.service(JOB).spec, options), 5.0))
-    swarm.update_service(JOB, spec)
+@pytest.mark.parametrize("has_record", [False, True])
+def test_settings_of_admin_survive_reconciliation_and_new_destination(options, cron, has_record):
+    swarm = a_database()[0]
+    if not has_record:
+        swarm.write(reopen_migration(swarm.state))
+    add_job(swarm)
+    run = BackupRun(upload="forced", keep_current="5.0")
+    change_policy(swarm, JOB, lambda policy: replace(override_settings(policy, options), run=run), starts_run=True)
+    spec = swarm.service(JOB).spec
+    assert KEEP_CURRENT in repr(spec.task.container.env)
     assert (list_wanted_jobs(swarm.state, DESTINATION), spec.mode.schedule.cron) == ([spec], cron)
     [moved] = list_wanted_jobs(swarm.state, replace(DESTINATION, to="s3://host/new/c1"))
     assert KEEP_CURRENT not in repr(moved.task.container.env)
     assert ("--still" in moved.task.container.command) is bool(options.stop)
-    assert get_job_settings(moved) == replace(get_job_settings(spec), to="s3://host/new/c1")
+    assert format_settings(import_policy(moved)) == format_settings(import_policy(spec)) | {"to": "s3://host/new/c1"}
 
 
 def test_no_stop_restores_default_job(swarm):
-    spec = swarm.service(JOB).spec
-    assert override_settings(override_settings(spec, BackupOptions(stop=True)), BackupOptions(stop=False)) == spec
+    policy = read_policy(swarm.state, swarm.service(JOB))
+    assert override_settings(override_settings(policy, BackupOptions(stop=True)), BackupOptions(stop=False)) == policy
 
 
 @pytest.mark.parametrize("options", [BackupOptions(cron=""), BackupOptions(given={"A": "b"})])
 def test_cluster_job_rejects_credentials_and_removal_of_schedule(swarm, options):
     with pytest.raises(InvalidArgument, match="cluster's backups"):
-        override_settings(swarm.service(JOB).spec, options)
+        override_settings(read_policy(swarm.state, swarm.service(JOB)), options)
 
 
 @pytest.mark.parametrize(
@@ -204,9 +221,9 @@ def test_run_that_waits_for_next_pause_keeps_time_of_its_snapshot(swarm):
 
 
 def test_sqlite_hook_of_stored_job_keeps_working_and_keeps_schedule(swarm, tmp_path):
-    job, hook = swarm.service(JOB).spec, "swarmctl volume copy-sqlite data"
+    policy, hook = read_policy(swarm.state, swarm.service(JOB)), "swarmctl volume copy-sqlite data"
     assert main(["-s", str(tmp_path / "none"), *hook.split()[1:]]) == 0
-    assert override_settings(job, BackupOptions(before=hook)).mode == job.mode
+    assert override_settings(policy, BackupOptions(before=hook)).schedule == policy.schedule
 
 
 def test_events_omit_only_routine_runs(swarm):

@@ -17,12 +17,11 @@ from swarmbus.features.databases.core.label_records import DEFINITION
 from swarmbus.features.databases.core.member_replacement import is_serving
 from swarmbus.features.databases.core.remote_copies import parse_copy_tags
 from swarmbus.features.databases.records import Engine
-from swarmbus.features.volume_backups.core.stores import iter_backup_jobs
-from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX, EXTRA_TAGS
-from swarmbus.features.volume_backups.system_tasks import is_cluster_job
+from swarmbus.features.volume_backups.core.stored_policies import list_policies
+from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.paused_activities import Activity, is_paused
-from swarmbus.kit.model.text import parse_assignments
+from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.view import StoreView
 
@@ -46,10 +45,10 @@ def list_due_job_updates(view: StoreView, now: float) -> Iterator[tuple[str, Job
     """Yield the kind and the arguments of each operation to start."""
     if is_paused(view.cluster, Activity.BACKUPS):
         return
-    jobs: dict[str, list[Service]] = {}
-    for job, backup in iter_backup_jobs(view):
-        if not is_cluster_job(job.spec) and _copies_confined_database(job):
-            jobs.setdefault(backup.repository.removesuffix(DATABASE_REPOSITORY_SUFFIX), []).append(job)
+    jobs: dict[str, list[VolumeCopy]] = {}
+    for policy in (each.policy for each in list_policies(view)):
+        if not policy.is_cluster and (tags := parse_copy_tags(policy.tags)) and tags.is_confined:
+            jobs.setdefault(policy.repository.removesuffix(DATABASE_REPOSITORY_SUFFIX), []).append(policy.copy)
     servers = {
         each.name: each
         for each in view.services.values()
@@ -62,12 +61,7 @@ def list_due_job_updates(view: StoreView, now: float) -> Iterator[tuple[str, Job
             yield JOB_KIND, request
 
 
-def _copies_confined_database(job: Service) -> bool:
-    tags = parse_copy_tags(parse_assignments(job.spec.task.container.env).get(EXTRA_TAGS, "").split(","))
-    return tags is not None and tags.is_confined
-
-
-def _needs_other_job(view: StoreView, server: Service, jobs: list[Service], now: float) -> bool:
+def _needs_other_job(view: StoreView, server: Service, jobs: list[VolumeCopy], now: float) -> bool:
     if (record := stored.read_record(view, server)) is None:
         return False
     database = record.spec
@@ -79,5 +73,5 @@ def _needs_other_job(view: StoreView, server: Service, jobs: list[Service], now:
     if not (jobs if database.is_stopped else is_serving(view, server)):
         return False
     # The hook that writes the dump needs a running server.
-    copies = [(copy.name, bool(copy.before)) for job in jobs if (copy := job.spec.task.copies)]
+    copies = [(copy.name, bool(copy.before)) for copy in jobs]
     return copies != [(database.instance.data_volume, not database.is_stopped)]

@@ -1,4 +1,4 @@
-"""Describes the snapshots of a database's backup job, and their tags."""
+"""Describes the policy of a database's backup job, its snapshots, and their tags."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from swarmbus.features.databases.core.extensions import is_extension_name
 from swarmbus.features.databases.core.history import are_valid_terms, get_backed_up_volume
 from swarmbus.features.databases.core.task_output import TIME_MAX
 from swarmbus.features.databases.records import Database, Engine, Term
-from swarmbus.features.databases.task_contract import Period
+from swarmbus.features.databases.task_contract import PROGRAM, Period, Program
+from swarmbus.features.volume_backups.policies import BackupPolicy
+from swarmbus.features.volume_backups.records import DATABASE_REPOSITORY_SUFFIX
+from swarmbus.kit.model.specs import VolumeCopy
 from swarmbus.kit.model.value import Value
 
 _PREFIX: Final = "swarmbus-database-"
@@ -99,6 +102,21 @@ def build_copy_tags(database: Database, terms: Iterable[Term], *, since: float, 
         extensions="+".join(database.extensions),
         first_volume=history,
         terms=format_terms(terms),
+    )
+
+
+def build_policy(database: Database, tags: CopyTags) -> BackupPolicy:
+    """Return the settings that a database's own job and its cluster job share."""
+    copy = VolumeCopy(name=tags.volume)
+    # A hook needs a running server. The files of a stopped one are consistent.
+    if database.engine is Engine.VALKEY and not database.is_stopped:
+        before, after = (" ".join((*PROGRAM, program)) for program in (Program.WRITE_COPY, Program.REMOVE_COPY))
+        copy = VolumeCopy(name=tags.volume, before=before, after=after)
+    return BackupPolicy(
+        copy=copy,
+        repository=database.name + DATABASE_REPOSITORY_SUFFIX,
+        tags=tuple(tags.format()),
+        is_archive=database.engine is Engine.POSTGRES,
     )
 
 

@@ -24,8 +24,9 @@ from swarmbus.features.volume_backups.core import snapshot_selection
 from swarmbus.features.volume_backups.core.branches import Snapshot, group_branches
 from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot, RecoverySource
 from swarmbus.features.volume_backups.core.listings import INSPECT_REPOSITORY, READ_SNAPSHOT_FILE, ListingFailure
+from swarmbus.features.volume_backups.core.status import latest_backup_time
 from swarmbus.features.volume_backups.spec import destinations
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, BackupStore
+from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, BackupStore, get_backup
 from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot
 from swarmbus.features.volume_backups.workflows import jobs, repositories, restore
 from swarmbus.features.volume_backups.workflows.cluster_copies import (
@@ -34,7 +35,6 @@ from swarmbus.features.volume_backups.workflows.cluster_copies import (
     names_cluster_destination,
 )
 from swarmbus.features.volume_backups.workflows.repositories import BackupRepository, open_reader
-from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Node, Service
@@ -96,7 +96,7 @@ async def find_copies(
         return {}
     volume, found = get_backed_up_volume(database), dict[RemoteCopy, Repository]()
     await remote_backup.wait_for_backup(context, database)
-    job, nodes = await remote_backup.find_job(context, database), await context.list_nodes()
+    job, cluster_job = await remote_backup.find_jobs(context, database)
     failure: FailedPrecondition | None = None
 
     async def add_copies(repository: Repository, until: float | None = None) -> bool:
@@ -116,7 +116,7 @@ async def find_copies(
             failure = error
             break
     has_cluster_copy = any(each.tags.volume == volume for each in found)
-    for repository in await _list_repositories(context, database, nodes):
+    for repository in await _list_repositories(context, database, await context.list_nodes()):
         is_current = job is not None and repository.source == jobs.get_job_repository(job)
         try:
             if await add_copies(repository) and only_latest and is_current:
@@ -129,7 +129,6 @@ async def find_copies(
         if not found:
             raise failure
         report_warning(context, f"the restore may miss a later backup: {failure}")
-    cluster_job = await remote_backup.find_job(context, database, is_cluster=True)
     return {_with_idle_time(copy, cluster_job): repository for copy, repository in found.items()}
 
 
@@ -163,9 +162,9 @@ async def _list_repositories(context: Context, database: Database, nodes: Sequen
     kinds = (classify_system_task(each.spec) for each in services if database.engine is Engine.VALKEY)
     stores = {x.node_id for x in kinds if isinstance(x, BackupStore) and x.path == destinations.STORE_VOLUME}
     for name in filter(None, (database.name, get_former_name(database))):
-        for job in reversed(remote_backup.list_jobs(services, name)):
-            to, image = get_job_settings(job.spec).to, await remote_backup.ensure_job_image(context, database, job)
-            found.setdefault((name, to), Repository(to, jobs.get_job_repository(job), image))
+        for stored in reversed(await remote_backup.fetch_policies(context, name)):
+            to, image = stored.policy.to, await remote_backup.ensure_job_image(context, database, stored.job)
+            found.setdefault((name, to), Repository(to, jobs.get_job_repository(stored.job), image))
         for store in (remote_backup.name_store(each) for each in nodes if each.id in stores):
             if (name, store.to) not in found:
                 found[name, store.to] = await open_repository(context, name, store, Engine.VALKEY)
@@ -179,7 +178,7 @@ async def find_named_copies(
 
     The cluster's backups include those of its predecessors, up to the times that were recovered.
     """
-    own = next(reversed(remote_backup.list_jobs(await context.client.services.list(), source)), None)
+    own = next((each.job for each in reversed(await remote_backup.fetch_policies(context, source))), None)
     clusters, found = await fetch_cluster_sources(context), dict[RemoteCopy, Repository]()
     for position, cluster in enumerate(clusters):
         if names_cluster_destination(remote.to, cluster.destination.to, own, has_secrets=bool(remote.secrets)):
@@ -299,23 +298,19 @@ async def download_archive(context: Context, database: Database, volume: str, no
 
     This uses only an admin's settings in the archive's job, and uploads no runtime. Raises FailedPrecondition.
     """
-    job, cluster_job = (
-        await remote_backup.find_job(context, database),
-        await remote_backup.find_job(context, database, is_cluster=True),
-    )
     found: list[tuple[Service, Repository, list[RemoteCopy]]] = []
     errors: list[FailedPrecondition] = []
-    for each in filter(None, (job, cluster_job)):
-        to, image = get_job_settings(each.spec).to, each.spec.task.container.image
+    for each in filter(None, await remote_backup.find_jobs(context, database)):
+        to, image = get_backup(each.spec).to, each.spec.task.container.image
         repository = Repository(to, jobs.get_job_repository(each), image)
         try:
             listed = await _list_if_available(context, repository, database.name)
         except FailedPrecondition as error:
             errors.append(error)
             continue
-        if copies := [x for x in listed if is_same_instance(x.tags.volume, remote_backup.get_copied_volume(each))]:
+        if copies := [x for x in listed if is_same_instance(x.tags.volume, get_backed_up_volume(database))]:
             found.append((each, repository, copies))
-        elif each.job_status is not None and each.job_status.saved:
+        elif latest_backup_time(each):
             errors.append(FailedPrecondition(f"the copies that {each.name} has uploaded are missing"))
     if not found:
         if errors:

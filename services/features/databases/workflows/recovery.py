@@ -41,6 +41,7 @@ from swarmbus.features.databases.workflows.records import find_record, send_upda
 from swarmbus.features.databases.workflows.restore import read_restored_time
 from swarmbus.features.databases.workflows.restore_sources import resolve_fork
 from swarmbus.features.databases.workflows.runtimes import reuse_images
+from swarmbus.features.volume_backups.policies import StoredPolicy
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, SwarmError
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Config, Service
@@ -61,8 +62,9 @@ class SavedDatabase(NamedTuple):
     record: DatabaseRecord
     server: Service
     services: Sequence[Service]
+    policies: Sequence[StoredPolicy]
     records: Sequence[DatabaseRecord]
-    """All services and databases of the saved state."""
+    """All services, backup policies, and databases of the saved state."""
 
     @property
     def database(self) -> Database:
@@ -183,7 +185,7 @@ class _Recovery:
         if is_rehearsal:
             return
         try:
-            lost_jobs = remote_backup.list_jobs(self.saved.services, database.name)
+            lost_jobs = remote_backup.select_policies(self.saved.policies, database.name)
             await remote_backup.apply_backups(context, database, lost_jobs)
             await remote_backup.start_first_backup(context, database)
         except SwarmError as error:

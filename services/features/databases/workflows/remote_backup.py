@@ -1,7 +1,7 @@
 """Maintains and runs the job that copies a database's archive to S3 or SFTP, or that backs up Valkey's volume.
 
 These are ordinary volume backups. A database can also have a cluster job, which only the leader creates and removes
-(``cluster_backups.py``).
+(``core/cluster_backups.py``).
 
 A database's name has one restic repository. Each instance that serves the name gets a job of its own, whose retention
 policy deletes only its own snapshots. The snapshots of earlier instances therefore remain, and their tags record the
@@ -24,40 +24,34 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.client.build import service_spec
 from swarmbus.features.databases.core.history import get_backed_up_volume, read_terms
-from swarmbus.features.databases.core.remote_copies import CopyTags, build_copy_tags, parse_copy_tags
+from swarmbus.features.databases.core.remote_copies import CopyTags, build_copy_tags, build_policy, parse_copy_tags
 from swarmbus.features.databases.records import Database, Engine, RemoteBackup
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
-from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.expiry import is_expiring
 from swarmbus.features.databases.workflows.runtimes import ensure_runtime_image
 from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core.listings import PROBE
+from swarmbus.features.volume_backups.core.policy_changes import apply_options
+from swarmbus.features.volume_backups.core.status import latest_backup_time
+from swarmbus.features.volume_backups.policies import BackupPolicy, StoredPolicy
 from swarmbus.features.volume_backups.spec import destinations
 from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_restic_variable_name
-from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job
-from swarmbus.features.volume_backups.workflows import jobs, repositories
+from swarmbus.features.volume_backups.system_tasks import get_backup
+from swarmbus.features.volume_backups.workflows import policies, repositories
 from swarmbus.features.volume_backups.workflows.backup import wait_for_run
 from swarmbus.features.volume_backups.workflows.repositories import open_reader
-from swarmbus.features.volume_backups.workflows.settings import get_job_settings
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service, format_node_name
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
-from swarmbus.kit.model.spec_edits import replace_container, replace_task
-from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec, VolumeCopy
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
-from swarmbus.kit.model.task_declarations import declare_system_task, update_declaration
-from swarmbus.kit.model.text import parse_assignments
-from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.polling import Poll
-from swarmbus.operations import system_services
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.local_volumes import find_pinned_copy
 from swarmbus.operations.scaling import with_forced_update
@@ -72,9 +66,6 @@ RETENTION: Final = "7d"
 BACKUP_WAIT_S: Final = 60.0
 """The longest that a command waits for a backup of Valkey that is in progress."""
 _DESTINATION_HINT: Final = "use s3://BUCKET/PATH, s3://HOST/BUCKET, or sftp://USER@HOST/DIRECTORY"
-_VALKEY_HOOKS: Final = BackupOptions(
-    before=" ".join((*PROGRAM, Program.WRITE_COPY)), after=" ".join((*PROGRAM, Program.REMOVE_COPY))
-)
 
 
 async def check_remote_backup(context: Context, remote: RemoteBackup, path: str = "--backup-to") -> None:
@@ -85,15 +76,9 @@ async def check_remote_backup(context: Context, remote: RemoteBackup, path: str 
         destinations.parse_destination(remote.to, path)
     except InvalidArgument:
         raise InvalidArgument.at(path, "is not a valid backup destination", remote.to, _DESTINATION_HINT) from None
-    for variable, secret in remote.secrets.items():
+    for variable in remote.secrets:
         parse_restic_variable_name(variable, "--backup-secret")
-        try:
-            await context.client.secrets.get(secret)
-        except NotFound:
-            hint = f"`swarmctl secret create {secret} FILE`"
-            raise InvalidArgument.at(
-                "--backup-secret", "refers to a secret that does not exist", secret, hint
-            ) from None
+    await repositories.fetch_credentials(context, remote.secrets, "--backup-secret")
 
 
 async def probe_destination(context: Context, database: Database, existing: Database | None) -> None:
@@ -122,7 +107,7 @@ async def probe_destination(context: Context, database: Database, existing: Data
         raise
 
 
-async def apply_backups(context: Context, database: Database, lost: Sequence[Service] = ()) -> None:
+async def apply_backups(context: Context, database: Database, lost: Sequence[StoredPolicy] = ()) -> None:
     """Create, update, or remove the job that backs up a database's current instance. Idempotent.
 
     For an operator, this does nothing, and the leader follows. A database that expires gets no job, because the job would
@@ -134,7 +119,7 @@ async def apply_backups(context: Context, database: Database, lost: Sequence[Ser
         return
     if not await context.is_admin():
         return
-    known = list_jobs(await context.client.services.list(), database.name)
+    known = await fetch_policies(context, database.name)
     remote = database.remote_backup
     if (remote is not None or database.engine is Engine.VALKEY) and await _is_rehearsal(context):
         if remote is not None and remote not in map(_read_destination, known):
@@ -144,26 +129,26 @@ async def apply_backups(context: Context, database: Database, lost: Sequence[Ser
         return
     if remote is None and database.engine is Engine.VALKEY:
         remote = await _choose_valkey_destination(context, database, known)
-    image = lost[-1].spec.task.container.image if lost else ""
+    image = lost[-1].policy.image if lost else ""
     current = None if remote is None else await _apply_job(context, database, remote, (*known, *lost), image)
-    for job in known:
-        if current is None or job.id != current.id:
-            await remove_service_if_exists(context.client, job)
+    for stored in known:
+        if current is None or stored.job.id != current.id:
+            await remove_service_if_exists(context.client, stored.job)
 
 
 async def remove_backups(context: Context, name: str) -> None:
     """Remove the backup job of a database. Its snapshots remain."""
     if not await context.is_admin():  # The leader removes the job.
         return
-    for job in list_jobs(await context.client.services.list(), name):
-        await remove_service_if_exists(context.client, job)
-        context.output.print_to_stderr(f"the backups of {name} in {get_job_settings(job.spec).to} are not deleted")
+    for stored in await fetch_policies(context, name):
+        await remove_service_if_exists(context.client, stored.job)
+        context.output.print_to_stderr(f"the backups of {name} in {stored.policy.to} are not deleted")
 
 
 async def report_cluster_copy(context: Context, database: Database) -> None:
     """Print how to restore a database that is about to be removed, if the cluster's destination has it."""
-    job = await find_job(context, database, is_cluster=True)
-    if job is not None and job.job_status is not None and job.job_status.saved:
+    _, job = await find_jobs(context, database)
+    if job is not None and latest_backup_time(job):
         name, stack = database.name, ("--stack", database.stack) if database.stack else ()
         command = swarmctl("db restore", name, "--from", records.CLUSTER_DESTINATION, "--as", name, *stack)
         context.output.print_to_stderr(f"the cluster's copy of {database.name} is not deleted: {command} restores it")
@@ -171,8 +156,8 @@ async def report_cluster_copy(context: Context, database: Database) -> None:
 
 async def start_first_backup(context: Context, database: Database) -> None:
     """Run the backup job of a Valkey if it has never run, without waiting for it. The server must be ready."""
-    job = await find_job(context, database) if database.engine is Engine.VALKEY else None
-    if job is None or job.spec.task.force_update or (job.job_status is not None and job.job_status.saved):
+    job, _ = await find_jobs(context, database)
+    if database.engine is not Engine.VALKEY or job is None or job.spec.task.force_update or latest_backup_time(job):
         return
     try:
         if not await _is_rehearsal(context):
@@ -187,7 +172,8 @@ async def wait_for_backup(context: Context, database: Database) -> None:
     Without the server, the job would hold the volume while it retries its ``after`` hook.
     """
     if database.engine is Engine.VALKEY:
-        await _wait_for_job(context, database, await find_job(context, database))
+        job, _ = await find_jobs(context, database)
+        await _wait_for_job(context, database, job)
 
 
 async def _wait_for_job(context: Context, database: Database, job: Service | None) -> None:
@@ -211,21 +197,22 @@ async def back_up_now(context: Context, database: Database) -> bool:
 
     Raises FailedPrecondition if an attempt fails.
     """
-    if job := await find_job(context, database) or await find_job(context, database, is_cluster=True):
+    own, cluster = await find_jobs(context, database)
+    if job := own or cluster:
         await _run_job(context, database, job)
     return job is not None
 
 
 async def back_up_everywhere(context: Context, database: Database) -> bool:
     """Like ``back_up_now``, but run both jobs, even if the first one fails."""
-    found = [job for each in (False, True) if (job := await find_job(context, database, is_cluster=each))]
+    found = list(filter(None, await find_jobs(context, database)))
     if database.engine is Engine.VALKEY:
         await _reject_rehearsal(context, database)
     errors = []
     for job in found:
         try:
             await _run_job(context, database, job)
-            context.output.print_to_stderr(f"backed up {database.name} to {get_job_settings(job.spec).to}")
+            context.output.print_to_stderr(f"backed up {database.name} to {get_backup(job.spec).to}")
         except FailedPrecondition as error:
             errors.append(error)
     for each in errors[1:]:
@@ -251,7 +238,7 @@ async def _reject_rehearsal(context: Context, database: Database) -> None:
 
 async def _run_job(context: Context, database: Database, job: Service) -> None:
     await _reject_rehearsal(context, database)
-    to = get_job_settings(job.spec).to
+    to = get_backup(job.spec).to
     if outage := describe_destination_outage(to, await context.list_nodes()):
         raise FailedPrecondition(
             f"cannot back up {database.name} to {to}: {outage}",
@@ -260,7 +247,7 @@ async def _run_job(context: Context, database: Database, job: Service) -> None:
     if outage := await _describe_source_outage(context, database):
         raise FailedPrecondition(f"cannot back up {database.name}: {outage}")
     await wait_for_backup(context, database)
-    job = await context.client.services.update(job.id, jobs.with_forced_upload)
+    job = await policies.start_run(context, job)
     name = job.name
 
     def fail_at_first_attempt(progress: Progress) -> None:
@@ -279,10 +266,10 @@ async def reveal_branch(context: Context, database: Database) -> bool:
     """Run a database's job, and return False if it fails. A rolled-back disk starts a branch with its next snapshot."""
     if await _is_rehearsal(context):
         return True
-    job = await find_job(context, database) or await find_job(context, database, is_cluster=True)
+    own, cluster = await find_jobs(context, database)
     try:
         async with asyncio.timeout(BACKUP_WAIT_S):
-            await _wait_for_job(context, database, job)  # A new run would interrupt a long upload.
+            await _wait_for_job(context, database, own or cluster)  # A new run would interrupt a long upload.
             await back_up_now(context, database)
     except (SwarmError, TimeoutError) as error:
         reason = str(error) or "the job did not finish in time"
@@ -297,24 +284,16 @@ async def list_job_histories(context: Context, name: str) -> set[str]:
     """Return the ``CopyTags.history`` of a database's jobs, which no operator can have written."""
     services = await context.client.services.list()
     servers = {each.id for each in services if each.name == name}  # The history at the cluster's destination
-    return {tags.history for each in list_jobs(services, name) if (tags := _read_tags(each.spec))} | servers
+    return {*_list_histories(await fetch_policies(context, name)), *servers}
 
 
 async def move_job(context: Context, database: Database, lost_volume: str) -> None:
     """Replace the job of a lost archive with one for the current archive. It keeps its runtime and destination."""
-    known = list_jobs(await context.client.services.list(), database.name)
-    for job in () if await _is_rehearsal(context) else known:
-        if get_copied_volume(job) == lost_volume != get_backed_up_volume(database):
-            await _apply_job(context, database, _read_destination(job), known, job.spec.task.container.image)
-            await remove_service_if_exists(context.client, job)
-
-
-async def find_job(context: Context, database: Database, *, is_cluster: bool = False) -> Service | None:
-    """Return the own job or the cluster job of a database's current instance, if the user may run it."""
-    if not await context.is_admin():
-        return None
-    known = list_jobs(await context.client.services.list(), database.name, is_cluster=is_cluster)
-    return next((each for each in reversed(known) if get_copied_volume(each) == get_backed_up_volume(database)), None)
+    known = [] if await _is_rehearsal(context) else await fetch_policies(context, database.name)
+    for stored in known:
+        if stored.policy.copy.name == lost_volume != get_backed_up_volume(database):
+            await _apply_job(context, database, _read_destination(stored), known, stored.policy.image)
+            await remove_service_if_exists(context.client, stored.job)
 
 
 async def _describe_source_outage(context: Context, database: Database) -> str:
@@ -338,78 +317,75 @@ def _describe_node_outage(node: Node) -> str:
 
 
 async def _apply_job(
-    context: Context, database: Database, remote: RemoteBackup, known: Sequence[Service], image: str
+    context: Context, database: Database, remote: RemoteBackup, known: Sequence[StoredPolicy], image: str
 ) -> Service:
-    client, volume = context.client, get_backed_up_volume(database)
-    # A hook needs a running server. The files of a stopped one are consistent.
-    has_hook = database.engine is Engine.VALKEY and not database.is_stopped
-    hooks = _VALKEY_HOOKS if has_hook else BackupOptions(before="", after="")
     tags = build_copy_tags(
         database,
         read_terms(database),
         since=await fetch_cluster_time(context),
-        history=next((found.history for each in known if (found := _read_tags(each.spec))), ""),
+        history=next(iter(_list_histories(known)), ""),
     )
-    for job in known:
-        if get_copied_volume(job) == volume and _read_destination(job) == remote:
-            image = image or await ensure_job_image(context, database, job)
-            update = partial(_update_job, hooks=hooks, tags=tags, image=image)
-            return job if update(job.spec) == job.spec else await client.services.update(job.id, update)
-    destination = destinations.parse_destination(remote.to, "--backup-to")
+    for stored in known:
+        if stored.policy.copy.name == tags.volume and _read_destination(stored) == remote:
+            image = image or await ensure_job_image(context, database, stored.job)
+            change = partial(_update_policy, database=database, tags=tags, image=image)
+            return (await policies.update_policy(context, stored.job, change)).job
     image = image or await ensure_restic(context, database.engine, database.instance.major_version)
-    source = await repositories.open_repository(
-        context, name_repository(database.name), remote.to, remote.secrets, creates_key=True
-    )
-    wanted = system_services.build_service_name("backup", database.name)
-    name = system_services.choose_unused_service_name(await client.services.list(), wanted)
-    is_default = isinstance(destination, destinations.NodeDestination) and database.engine is Engine.VALKEY
-    options = replace(hooks, to=remote.to, given=remote.secrets, cron=VALKEY_SCHEDULE if is_default else SCHEDULE)
-    spec = jobs.apply_backup_options(
-        replace_container(_build_job(name, database.name, tags), image=image), options, source.where, source.given
-    )
-    job = await client.services.create(spec)
+    policy = replace(build_policy(database, tags), image=image, keep=destinations.parse_retention(RETENTION))
+    source = await repositories.open_repository(context, policy.repository, remote.to, remote.secrets, creates_key=True)
+    is_on_node = len(source.where) > 1
+    is_default = is_on_node and database.engine is Engine.VALKEY
+    # The options have no ``keep``, so the job deletes only its own snapshots.
+    options = BackupOptions(given=remote.secrets, cron=VALKEY_SCHEDULE if is_default else SCHEDULE)
+    job = await policies.create_policy(context, database.name, apply_options(policy, options, source.where))
     interval = "hour" if is_default else "five minutes"
     context.output.print_to_stderr(f"{job.name} copies the backups of {database.name} to {remote.to} every {interval}")
-    if not isinstance(destination, destinations.NodeDestination) and remote not in map(_read_destination, known):
+    if not is_on_node and remote not in map(_read_destination, known):
         report_warning(context, "a new cluster needs the output of `swarmctl volume key` to read the backups: save it")
     return job
 
 
-def _build_job(name: str, database: str, tags: CopyTags) -> ServiceSpec:
-    """Return a job without a destination. Adding one limits its retention policy to its own snapshots."""
-    key, repository = VolumeKey(engine="", name=tags.volume), name_repository(database)
-    keep = destinations.parse_retention(RETENTION)
-    env = {records.EXTRA_TAGS: ",".join(tags.format())}
-    if tags.engine is Engine.POSTGRES:
-        env[records.IS_ARCHIVE] = "yes"
-    spec = service_spec(name, command=(*records.SAVE, *keep, repository), restart=jobs.RETRY, env=env)
-    spec = system_services.with_secrets(spec, ())
-    spec = replace(spec, mode=ReplicatedJob(), task=replace(spec.task, copies=VolumeCopy(name=key.name)))
-    return declare_system_task(spec, Backup(volume=key, repository=repository, keep=keep))
+def _update_policy(policy: BackupPolicy, database: Database, tags: CopyTags, image: str) -> BackupPolicy:
+    """Return a policy with other hooks and tags. It keeps the time since which its instance has served the name."""
+    stored = parse_copy_tags(policy.tags) or tags
+    new = build_policy(database, replace(tags, since=stored.since, first_volume=stored.first_volume))
+    hooks = BackupOptions(before=new.copy.before, after=new.copy.after)
+    return apply_options(replace(policy, tags=new.tags, image=image), hooks)
 
 
-def _update_job(spec: ServiceSpec, hooks: BackupOptions, tags: CopyTags, image: str) -> ServiceSpec:
-    """Return a job with other hooks and tags. It keeps the time since which its instance has served the name."""
-    kind, variables = classify_system_task(spec), parse_assignments(spec.task.container.env)
-    assert kind is not None, "the caller found the job by its kind"
-    stored = _read_tags(spec) or tags
-    variables[records.EXTRA_TAGS] = ",".join(
-        replace(tags, since=stored.since, first_volume=stored.first_volume).format()
-    )
-    container = replace(spec.task.container, image=image, env=tuple(map("=".join, variables.items())))
-    tagged = update_declaration(spec, replace_task(spec, container=container), kind)
-    return jobs.apply_backup_options(tagged, hooks, None, ())
+async def fetch_policies(context: Context, name: str) -> list[StoredPolicy]:
+    return select_policies(await policies.fetch_policies(context), name)
 
 
-def _read_tags(job: ServiceSpec) -> CopyTags | None:
-    variables = parse_assignments(job.task.container.env)
-    return parse_copy_tags(variables.get(records.EXTRA_TAGS, "").split(","))
+def select_policies(stored: Iterable[StoredPolicy], name: str, *, is_cluster: bool = False) -> list[StoredPolicy]:
+    """Return the policies of a database's name, oldest first. There are several only while one replaces another."""
+    wanted = (name_repository(name), is_cluster)
+    found = (each for each in stored if (each.policy.repository, each.policy.is_cluster) == wanted)
+    return sorted(found, key=lambda each: each.job.meta.created_at)
 
 
-async def _choose_valkey_destination(context: Context, database: Database, known: Sequence[Service]) -> RemoteBackup:
+async def find_jobs(context: Context, database: Database) -> tuple[Service | None, Service | None]:
+    """Return the own job and the cluster job of a database's current instance, if the user may run them."""
+    stored = await policies.fetch_policies(context) if await context.is_admin() else ()
+    current = [each for each in stored if each.policy.copy.name == get_backed_up_volume(database)]
+    own, cluster = (select_policies(current, database.name, is_cluster=each) for each in (False, True))
+    return own[-1].job if own else None, cluster[-1].job if cluster else None
+
+
+def _list_histories(known: Iterable[StoredPolicy]) -> list[str]:
+    return [tags.history for stored in known if (tags := parse_copy_tags(stored.policy.tags))]
+
+
+def _read_destination(stored: StoredPolicy) -> RemoteBackup:
+    return RemoteBackup(to=stored.policy.to, secrets=stored.policy.secrets)
+
+
+async def _choose_valkey_destination(
+    context: Context, database: Database, known: Sequence[StoredPolicy]
+) -> RemoteBackup:
     """Return the default destination: the one in use, or a volume on a node that doesn't have the data."""
     stores = [each for each in map(_read_destination, known) if each.to.endswith(f":{destinations.STORE_VOLUME}")]
-    if stores and get_copied_volume(known[-1]) == database.instance.data_volume:
+    if stores and known[-1].policy.copy.name == database.instance.data_volume:
         return stores[-1]
     pinned = await find_pinned_copy(context, VolumeKey(engine="", name=database.instance.data_volume))
     own = (
@@ -463,19 +439,3 @@ async def ensure_restic(context: Context, engine: Engine, major_version: int) ->
 
 def name_repository(database: str) -> str:
     return database + records.DATABASE_REPOSITORY_SUFFIX
-
-
-def list_jobs(services: Iterable[Service], database: str, *, is_cluster: bool = False) -> list[Service]:
-    """Return a database's jobs, oldest first. There are several only while one replaces another."""
-    found = (job for job, backup in jobs.list_backup_jobs(services) if backup.repository == name_repository(database))
-    return sorted((job for job in found if is_cluster_job(job.spec) == is_cluster), key=lambda job: job.meta.created_at)
-
-
-def _read_destination(job: Service) -> RemoteBackup:
-    settings = get_job_settings(job.spec)
-    return RemoteBackup(to=settings.to, secrets=dict(settings.secrets))
-
-
-def get_copied_volume(job: Service) -> str:
-    assert job.spec.task.copies is not None, "a backup job copies a volume"
-    return job.spec.task.copies.name

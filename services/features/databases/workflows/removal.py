@@ -20,8 +20,8 @@ from swarmbus.features.databases.workflows import lifecycle, operations
 from swarmbus.features.databases.workflows.attached import detach_from_removed_apps, fetch_requests, list_attached
 from swarmbus.features.databases.workflows.downloads import cancel_download, remove_download
 from swarmbus.features.databases.workflows.expiry import remove_expiry
-from swarmbus.features.databases.workflows.remote_backup import remove_backups, report_cluster_copy, wait_for_backup
 from swarmbus.features.databases.workflows.records import fetch_records, find_record, update_record
+from swarmbus.features.databases.workflows.remote_backup import remove_backups, report_cluster_copy, wait_for_backup
 from swarmbus.kit.errors import (
     DeadlineExceeded,
     FailedPrecondition,

@@ -22,6 +22,7 @@ from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUM
 from swarmbus.dispatcher.core.tasks.started_versions import STARTED_VERSIONS, compute_fingerprint
 from swarmbus.dispatcher.core.versions.specs import build_spec_version, iter_secret_and_config_ids, roll_back_service
 from swarmbus.features.databases.core.stored import RECORDS
+from swarmbus.features.recovery.core.cluster_policies import iter_expiring_volumes
 from swarmbus.features.recovery.core.plan_addresses import AddressMoves
 from swarmbus.features.recovery.core.plan_holds import (
     carry_over_tasks,
@@ -40,9 +41,7 @@ from swarmbus.features.recovery.core.plan_placement import (
 )
 from swarmbus.features.recovery.core.progress import describe_host_path
 from swarmbus.features.recovery.records import is_recovery_object
-from swarmbus.features.volume_backups.core.cluster_jobs import (
-    iter_expiring_volumes,
-)
+from swarmbus.features.volume_backups.core.stored_policies import POLICIES
 from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
 from swarmbus.kit.messages.backup import StoredObject
 from swarmbus.kit.model.apps.stored import get_app_name
@@ -193,7 +192,8 @@ class _Planner:
             (STARTED_VERSIONS.get_key(record) or OPERATOR_VOLUMES.get_key(record), record)
             for record in _select(saved, Resource)
         )
-        self._databases = {record.id: record for record in _select(saved, Resource) if RECORDS.get_key(record)}
+        owners = (record for record in _select(saved, Resource) if RECORDS.get_key(record) or POLICIES.get_key(record))
+        self._owners: dict[str, Resource] = {record.id: record for record in owners}
         self._saved_stores = list(filter(_is_image_store, _select(saved, Service)))
         self._own_stores = list(filter(_is_image_store, _select(current, Service)))
         self._rejected: list[str] = []
@@ -313,8 +313,8 @@ class _Planner:
                 yield (replace(store, spec=spec),)
         for obj in self._saved:
             is_later = is_user_resource(obj) or STARTED_VERSIONS.get_key(obj) or obj.id in self._expiries
-            if RECORDS.get_key(obj):
-                continue  # A database's record is stored with its services.
+            if obj.id in self._owners:
+                continue  # An owner is stored with its services.
             is_plain = isinstance(obj, Secret | Config | Network | Volume | Extension | Resource)
             if is_plain and not is_later and not is_recovery_object(obj) and self._is_missing(obj):
                 yield (with_original_data(obj) if self._is_rehearsal and isinstance(obj, Volume) else obj,)
@@ -485,7 +485,7 @@ class _Planner:
         superseded = (file for each in ids if (file := self._files.get(each)) and file.superseded_by)
         tasks = carry_over_tasks(service, self._tasks.get(service.id, ()), self._nodes)
         templates = [build_spec_version(service)] if tasks else []
-        owners = [record] if (record := self._databases.get(get_owner_id(service.spec))) else []
+        owners = [record] if (record := self._owners.get(get_owner_id(service.spec))) else []
         return (*superseded, *owners, *records, *templates, *tasks, service)
 
     def _iter_lost_volumes(self, services: Sequence[Service]) -> Iterator[_Group]:

@@ -18,8 +18,10 @@ from swarmbus.features.recovery.core.settings import find_resource, find_setting
 from swarmbus.features.recovery.core.store_service import build_store_service, is_store_service
 from swarmbus.features.recovery.records import ACCESS_SECRET_SPEC, RECOVERY_KIND, STATUS_NAME, Mode, encode_record
 from swarmbus.features.volume_backups.core.backup_loop import is_last_snapshot_lost
-from swarmbus.features.volume_backups.core.cluster_jobs import list_job_repositories
 from swarmbus.features.volume_backups.core.cluster_location import ACCESS_SECRET, SETTINGS_NAME
+from swarmbus.features.volume_backups.core.job_specs import build_job_spec
+from swarmbus.features.volume_backups.core.stored_policies import POLICIES, attach_policy, list_policies, read_policy
+from swarmbus.features.volume_backups.policies import BackupPolicy
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import SecretId, ServiceId
@@ -71,21 +73,31 @@ class BackupServiceLoop:
             return ReconcilePlan(steps=[AtomicWriteStep(key=_URGENT, puts=(secret,))], wakes={_URGENT: now})
         existing = {each.name: each for each in view.services.values() if _is_own(each)}
         steps = []
-        for spec in list(_iter_wanted_specs(view, [each.spec for each in existing.values()])):
+        for spec, policy in list(_iter_wanted_specs(view, [each.spec for each in existing.values()])):
             old = existing.pop(spec.annotations.name, None)
-            if old is None or old.spec != spec:
-                new = self._build_service(spec, now) if old is None else _update_service(view, old, spec, now)
-                templates = () if view.spec(new.id, new.spec_version) else (build_spec_version(new),)
-                steps.append(AtomicWriteStep(key=_ROUTINE, puts=(new, *templates)))
-        steps += (AtomicWriteStep(key=_URGENT, removes=(each,)) for each in existing.values())
+            service_id = ServiceId(self._new_id()) if old is None else old.id
+            wanted, puts = attach_policy(view, service_id, spec, policy) if policy else (spec, ())
+            if old is None or old.spec != wanted:
+                new = (
+                    _build_service(service_id, wanted, now)
+                    if old is None
+                    else _update_service(view, old, wanted, policy, now)
+                )
+                puts += (new,) if view.spec(new.id, new.spec_version) else (new, build_spec_version(new))
+            if puts:
+                steps.append(AtomicWriteStep(key=_ROUTINE, puts=puts))
+        for service in existing.values():
+            record = POLICIES.find(view, service.id)
+            steps.append(AtomicWriteStep(key=_URGENT, removes=(service, record) if record else (service,)))
         steps += _remove_applied_overrides(view)
         return ReconcilePlan(steps=steps)
 
-    def _build_service(self, spec: ServiceSpec, now: float) -> Service:
-        # A run that stops the volume's tasks waits for its schedule.
-        iteration = 0 if spec.task.copies and spec.task.copies.stop else 1
-        status = JobStatus(iteration=iteration, last_execution=now) if is_job(spec) else None
-        return Service(id=ServiceId(self._new_id()), spec=spec, job_status=status)
+
+def _build_service(service_id: ServiceId, spec: ServiceSpec, now: float) -> Service:
+    # A run that stops the volume's tasks waits for its schedule.
+    iteration = 0 if spec.task.copies and spec.task.copies.stop else 1
+    status = JobStatus(iteration=iteration, last_execution=now) if is_job(spec) else None
+    return Service(id=service_id, spec=spec, job_status=status)
 
 
 def _remove_applied_overrides(view: PlannerView) -> Iterator[AtomicWriteStep]:
@@ -93,7 +105,7 @@ def _remove_applied_overrides(view: PlannerView) -> Iterator[AtomicWriteStep]:
     settings, resource = find_settings(view), find_resource(view, SETTINGS_NAME)
     if resource is None or settings is None or settings.mode is not Mode.ENABLED or not settings.job_overrides:
         return
-    applied = list_job_repositories(view)
+    applied = {each.policy.repository for each in list_policies(view) if each.policy.is_cluster}
     pending = {name: each for name, each in settings.job_overrides.items() if name not in applied}
     if pending != settings.job_overrides:
         spec = encode_record(replace(settings, job_overrides=pending))
@@ -110,7 +122,10 @@ def _is_own(service: Service) -> bool:
     return is_cluster_job(service.spec) or is_store_service(service.spec)
 
 
-def _iter_wanted_specs(view: PlannerView, existing: Sequence[ServiceSpec]) -> Iterator[ServiceSpec]:
+def _iter_wanted_specs(
+    view: PlannerView, existing: Sequence[ServiceSpec]
+) -> Iterator[tuple[ServiceSpec, BackupPolicy | None]]:
+    """Yield each service, with its policy if it is a job that may change."""
     settings = find_settings(view)
     if settings is None:
         return
@@ -121,32 +136,38 @@ def _iter_wanted_specs(view: PlannerView, existing: Sequence[ServiceSpec]) -> It
     try:
         destination = read_destination(view, settings)
     except FailedPrecondition:  # The status reports the secret, and the services still have the versions that worked.
-        yield from (each for each in existing if settings.mode is Mode.ENABLED or is_store_service(each))
+        yield from ((each, None) for each in existing if settings.mode is Mode.ENABLED or is_store_service(each))
         return
     current = next(filter(is_store_service, existing), None)
     store = build_store_service(destination, choose_store_port(view) if destination.access else 0)
     if current is not None:
         task = replace(store.task, force_update=current.task.force_update)
-        yield replace(store, annotations=current.annotations, task=task)
+        yield replace(store, annotations=current.annotations, task=task), None
     else:  # Any operator can take the usual name first.
         names = chain((store.annotations.name,), (f"{store.annotations.name}-{number}" for number in count(2)))
         name = next(each for each in names if view.find_service_by_name(each) is None)
-        yield replace(store, annotations=replace(store.annotations, name=name))
+        yield replace(store, annotations=replace(store.annotations, name=name)), None
     if settings.mode is Mode.ENABLED:
         try:
-            yield from plan_jobs(view, destination)
+            policies = plan_jobs(view, destination)
         except FailedPrecondition:  # The status reports the error.
-            yield from filter(is_cluster_job, existing)
+            yield from ((each, None) for each in existing if is_cluster_job(each))
+            return
+        specs = {each.annotations.name: each for each in existing}
+        for name, policy in policies.items():
+            yield build_job_spec(view, name, policy, specs.get(name)), policy
 
 
-def _update_service(view: PlannerView, old: Service, spec: ServiceSpec, now: float) -> Service:
+def _update_service(
+    view: PlannerView, old: Service, spec: ServiceSpec, policy: BackupPolicy | None, now: float
+) -> Service:
     """Return a service with a new spec. It has no previous spec, because a rollback would be undone."""
-    status, copy = old.job_status, spec.task.copies
-    if status is not None and copy is not None:
+    status = old.job_status
+    if status is not None and policy is not None:
         has_same_secrets = old.spec.task.container.secrets == spec.task.container.secrets
-        is_newly_lost = is_last_snapshot_lost(replace(old, spec=spec)) and not is_last_snapshot_lost(old)
+        is_newly_lost = is_last_snapshot_lost(old, policy) and not is_last_snapshot_lost(old, read_policy(view, old))
         needs_upload = is_newly_lost or not (has_same_secrets and is_same_repository(old.spec.task, spec.task))
-        if needs_upload and not copy.stop:  # A run that stops the volume's tasks waits for its schedule.
+        if needs_upload and not policy.copy.stop:  # A run that stops the volume's tasks waits for its schedule.
             status = replace(status, iteration=status.iteration + 1, last_execution=now)
         elif old.spec.mode != spec.mode:
             status = replace(status, last_execution=now)

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from swarmbus.features.recovery.core.cluster_policies import list_wanted_policies
 from swarmbus.features.recovery.messages import KitSecrets
 from swarmbus.features.recovery.records import (
     MASTER_KEY_SECRET,
@@ -18,15 +19,14 @@ from swarmbus.features.recovery.records import (
     derive_data_key,
     derive_key_id,
 )
-from swarmbus.features.volume_backups.core.cluster_jobs import list_wanted_jobs, with_lost_snapshot
 from swarmbus.features.volume_backups.core.cluster_location import (
     DATA_KEY_SECRET,
     SETTINGS_NAME,
     ClusterDestination,
 )
+from swarmbus.features.volume_backups.policies import BackupPolicy
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Resource
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import decode_bytes
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.view import StoreView
@@ -74,14 +74,13 @@ def read_destination(view: StoreView, settings: Settings) -> ClusterDestination:
     return settings.build_destination(view.find_secret_by_name)
 
 
-def plan_jobs(view: StoreView, destination: ClusterDestination) -> list[ServiceSpec]:
-    """Return the cluster jobs. Raises FailedPrecondition after a bug, which would otherwise stop every leader."""
+def plan_jobs(view: StoreView, destination: ClusterDestination) -> dict[str, BackupPolicy]:
+    """Return the policy of each cluster job. Raises FailedPrecondition after a bug, which would otherwise stop every leader."""
     settings = find_settings(view)
     losses = get_status(view, settings).losses if settings else {}
     lost = {name: each.snapshot_id for name, each in losses.items()}
     try:
-        jobs = list_wanted_jobs(view, destination, settings.job_overrides if settings else {})
-        return [with_lost_snapshot(each, lost) for each in jobs]
+        return list_wanted_policies(view, destination, settings.job_overrides if settings else {}, lost)
     except Exception as error:  # Viewers read the message, so it has only the type.
         raise FailedPrecondition(f"an internal error ({type(error).__name__}) prevents changes to the jobs") from error
 

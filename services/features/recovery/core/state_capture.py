@@ -17,8 +17,9 @@ from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.recovery.core.catalog import INACTIVE_S, StateDetails
 from swarmbus.features.recovery.core.store_service import is_store_service
 from swarmbus.features.recovery.records import RECOVERY_KIND, Status, is_recovery_object
-from swarmbus.features.volume_backups.core.cluster_jobs import list_overrides
 from swarmbus.features.volume_backups.core.cluster_location import SETTINGS_NAME
+from swarmbus.features.volume_backups.core.stored_policies import POLICIES, list_saved_policies
+from swarmbus.features.volume_backups.policies import JobOverrides
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.model.ids import ClusterId
 from swarmbus.kit.model.liveness import is_task_serving
@@ -83,6 +84,9 @@ class CapturedState(Struct, frozen=True, kw_only=True):
         for each in objects:
             if (fields := _select_lasting_fields(each, recurring)) is not None:
                 digest.update(msgspec.msgpack.encode((each.id, fields), order="deterministic"))
+        for stored in list_saved_policies(objects):
+            if stored.policy.overrides != JobOverrides():
+                digest.update(msgspec.msgpack.encode(stored.policy.overrides))
         return digest.hexdigest()
 
 
@@ -149,8 +153,8 @@ def _select_lasting_fields(obj: Object, recurring: Container[str]) -> object:
         case Service() if not is_recovery_object(obj):
             run = obj.job_status.iteration if obj.job_status and obj.id not in recurring else 0
             return obj.spec, obj.previous_spec, obj.endpoint, obj.update_status and obj.update_status.state, run
-        case Service() if overrides := list_overrides(obj.spec):
-            return sorted(overrides), obj.spec.mode, obj.spec.task.copies, obj.spec.task.container.command
+        case Resource() if POLICIES.get_key(obj):  # A user's policy changes together with its job.
+            return None
         case Task() if obj.service_id not in recurring:
             return obj.status.state
         case LocalVolume() if obj.kept:

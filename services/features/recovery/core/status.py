@@ -14,6 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list
+from swarmbus.features.recovery.core.coverage import list_coverage
 from swarmbus.features.recovery.core.gaps import build_gap, list_gaps
 from swarmbus.features.recovery.core.settings import (
     find_settings,
@@ -26,7 +27,6 @@ from swarmbus.features.recovery.core.settings import (
 from swarmbus.features.recovery.core.store_service import IMAGES, STATES
 from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackedUpItem, BackupGap, BackupReport
 from swarmbus.features.recovery.records import Mode, Settings, Status, UploadStatus, derive_kit_digest
-from swarmbus.features.volume_backups.core.cluster_coverage import list_coverage
 from swarmbus.features.volume_backups.core.cluster_jobs import ItemCoverage
 from swarmbus.features.volume_backups.core.status import AWAIT_UPLOAD
 from swarmbus.features.volume_backups.spec.destinations import hide_destination

@@ -28,9 +28,8 @@ from swarmbus.features.recovery.workflows.state_store import DestinationUnreacha
 from swarmbus.features.volume_backups.core.cluster_location import ACCESS_SECRET, DATA_KEY_SECRET, Predecessor
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination, parse_destination
 from swarmbus.features.volume_backups.spec.options import parse_restic_variable_name
-from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.features.volume_backups.workflows.cluster_copies import get_destination
-from swarmbus.features.volume_backups.workflows.jobs import with_forced_upload
+from swarmbus.features.volume_backups.workflows.policies import fetch_policies, start_run
 from swarmbus.features.volume_backups.workflows.restic_runtime import ensure_restic_image
 from swarmbus.kit.errors import (
     DeadlineExceeded,
@@ -226,7 +225,7 @@ async def _remove_unused_keys(context: Context, key: str) -> None:
 
 async def _run_jobs(context: Context) -> None:
     """Upload all volumes now, except those whose jobs stop a service."""
-    for job in await context.client.services.list():
-        if is_cluster_job(job.spec) and not (job.spec.task.copies and job.spec.task.copies.stop):
+    for stored in await fetch_policies(context):
+        if stored.policy.is_cluster and not stored.policy.copy.stop:
             with suppress(NotFound):
-                await context.client.services.update(job.id, with_forced_upload)
+                await start_run(context, stored.job)

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.data_recovery import DATABASE_KIND, list_database_items, recover_database_item
 from swarmbus.features.recovery.core.catalog import INACTIVE_S, SavedCluster, select_cluster
+from swarmbus.features.recovery.core.cluster_policies import collect_overrides
 from swarmbus.features.recovery.core.plan import RecoveryPlan, plan_recovery
 from swarmbus.features.recovery.core.plan_placement import assign_nodes, list_usable_nodes
 from swarmbus.features.recovery.core.progress import (
@@ -47,13 +48,13 @@ from swarmbus.features.recovery.workflows.state_store import (
     load_state,
     restore_images,
 )
+from swarmbus.features.recovery.workflows.volume_recovery import list_volume_items, recover_volume
 from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
-from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, collect_overrides
+from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND
 from swarmbus.features.volume_backups.core.cluster_location import SETTINGS_NAME, ClusterDestination, Predecessor
 from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot, DataItem, RecoverySource
 from swarmbus.features.volume_backups.task_messages import reports_no_fallback
 from swarmbus.features.volume_backups.workflows.cluster_copies import get_destination
-from swarmbus.features.volume_backups.workflows.volume_recovery import list_volume_items, recover_volume
 from swarmbus.kit.errors import AlreadyExists, DataLoss, FailedPrecondition, NotFound, SwarmError, get_hints
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId

@@ -27,7 +27,7 @@ from swarmbus.features.volume_backups.core.cluster_location import (
     SETTINGS_NAME,
     Predecessor,
 )
-from swarmbus.features.volume_backups.core.job_overrides import JobOverrides
+from swarmbus.features.volume_backups.policies import JobOverrides
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.model.previous_release.nodes import is_outdated
 from swarmbus.kit.model.security.stored_logins import SYSTEM_SECRET_LABEL

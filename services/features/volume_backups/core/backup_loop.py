@@ -4,7 +4,8 @@ Some backups require that no task writes to the volume during the copy (``Volume
 on its node until the volume has no writers. This loop therefore stops each task that writes to the volume, and creates
 its replacement. The node starts the replacement when the copy finishes or fails (see ``agent/core/volume_locks.py``).
 
-The loop's work queue is keyed by the IDs of the tasks that copy a volume.
+The loop's work queue has the IDs of the tasks that copy a volume. Two more keys give a record to the jobs that lack one,
+which are from 0.5.0 or from its backups.
 
 Invariant: a task that is stopped for a backup gets a replacement in the same transaction, regardless of its restart
 policy.
@@ -13,6 +14,7 @@ policy.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -21,11 +23,13 @@ from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key,
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
-from swarmbus.features.volume_backups.records import LOST_SNAPSHOT, RESTORE_TEST_LABEL
-from swarmbus.features.volume_backups.system_tasks import Backup, is_same_repository
+from swarmbus.features.volume_backups.core.stored_policies import POLICIES, attach_policy, list_policies, read_policy
+from swarmbus.features.volume_backups.policies import BackupPolicy
+from swarmbus.features.volume_backups.records import RESTORE_TEST_LABEL
+from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job, is_same_repository
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_active
-from swarmbus.kit.model.objects import JobStatus, Service, Task
+from swarmbus.kit.model.objects import Cluster, JobStatus, Service, Task
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, TaskState
@@ -37,24 +41,27 @@ from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView, get_task_node, get_task_spec
 
+_IMPORT: Final = "import"
+_NEW_TERM: Final = "new term"
+
 
 class VolumeBackupLoop:
     name = "backups"
-    tables = frozenset({Table.TASK})
+    tables = frozenset({Table.TASK, Table.SERVICE, Table.CLUSTER})
 
     def __init__(self, new_id: NewId) -> None:
         self._new_id = new_id
 
     def load(self, view: PlannerView) -> Slices[list[Key]]:
-        keys: list[Key] = []
+        keys: list[Key] = [_NEW_TERM]
         for batch in iter_batches(view.tasks.values()):
             yield
             keys += [task.id for task in batch if _is_starting_or_has_snapshots(task)]
         return keys
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
-        """Return no keys: only task events affect this loop."""
-        return ()
+        is_new_job = isinstance(event.new, Service) and event.old is None and event.new.spec.task.copies
+        return (_IMPORT,) if is_new_job or isinstance(event.new, Cluster) else ()
 
     def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         return (task.id,) if new is not None and _is_starting_or_has_snapshots(task) else ()
@@ -63,6 +70,8 @@ class VolumeBackupLoop:
         steps: list[AtomicWriteStep] = []
         for key in keys:
             yield
+            if key in {_IMPORT, _NEW_TERM}:
+                steps += _reconcile_records(view, key)
             task = view.tasks.get(TaskId(str(key)))
             service = None if task is None else view.services.get(task.service_id)
             template = None if task is None else get_task_spec(view, task)
@@ -71,7 +80,7 @@ class VolumeBackupLoop:
             # Without this check, a job with a new destination inherits the previous one's snapshots, and lists backups
             # that its repository doesn't have.
             is_current = task.status.saved and is_same_repository(template.task, service.spec.task)
-            if is_current and (fresh := _record_backup_snapshots(service, task)) is not service:
+            if is_current and (fresh := _record_backup_snapshots(view, service, task)) is not service:
                 steps.append(AtomicWriteStep(key=key, puts=(fresh,)))
             is_stopping = template.task.copies.stop and task.status.state is TaskState.STARTING and is_task_active(task)
             if is_stopping and isinstance(backup := classify_system_task(template.task), Backup):
@@ -94,16 +103,28 @@ class VolumeBackupLoop:
             yield AtomicWriteStep(key=copier.id, puts=(with_desired_state(task, TaskState.SHUTDOWN, reason), fresh))
 
 
+def _reconcile_records(view: StoreView, key: Key) -> Iterator[AtomicWriteStep]:
+    """Give each job a record. Only its labels change, so it keeps its tasks and its history, and doesn't run."""
+    for stored in list_policies(view):
+        spec, puts = attach_policy(view, stored.job.id, stored.job.spec, stored.policy)
+        if puts:
+            yield AtomicWriteStep(key=key, puts=(*puts, replace(stored.job, spec=spec)))
+    if key == _NEW_TERM:  # At any other time, a restore may have stored a record ahead of its job.
+        for record in view.resources.values():
+            if (job_id := POLICIES.get_key(record)) and job_id not in view.services:
+                yield AtomicWriteStep(key=key, removes=(record,))
+
+
 def is_for_current_repository(view: StoreView, job: Service, task: Task) -> bool:
     """Return whether a task of a backup job used the repository that the job uses now."""
     template = get_task_spec(view, task)
     return template is not None and is_same_repository(template.task, job.spec.task)
 
 
-def is_last_snapshot_lost(job: Service) -> bool:
+def is_last_snapshot_lost(job: Service, policy: BackupPolicy) -> bool:
     """Return whether the leader has found a cluster job's newest snapshot missing or damaged."""
     saved = (job.job_status or JobStatus()).saved
-    return bool(saved) and f"{LOST_SNAPSHOT}={saved[-1].id}" in job.spec.task.container.env
+    return bool(saved) and saved[-1].id == policy.run.lost_snapshot
 
 
 def clear_backup_history(job: Service) -> Service:
@@ -131,14 +152,15 @@ def _writes_to_volume(view: PlannerView, task: Task, key: VolumeKey) -> bool:
     return any(each.key == key and not each.mount.read_only for each in iter_local_volume_mounts(task, template, node))
 
 
-def _record_backup_snapshots(service: Service, task: Task) -> Service:
+def _record_backup_snapshots(view: StoreView, service: Service, task: Task) -> Service:
     """Return the backup job's service, updated with the snapshot list that a task reported.
 
     The service is unchanged unless the reported list has a newer snapshot than the stored list, or replaces a lost one.
     """
     status, saved = service.job_status or JobStatus(), task.status.saved
     # The upload that replaces a lost snapshot can have data of the same time.
-    is_replacement = is_last_snapshot_lost(service) and task.job_iteration == status.iteration
+    is_lost = is_cluster_job(service.spec) and is_last_snapshot_lost(service, read_policy(view, service))
+    is_replacement = is_lost and task.job_iteration == status.iteration
     if (
         status.saved
         and saved[-1].at <= status.saved[-1].at

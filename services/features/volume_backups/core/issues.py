@@ -29,7 +29,7 @@ from swarmbus.features.volume_backups.core.stores import (
     iter_backup_stores,
     list_volumes_in_store,
 )
-from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
+from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore, get_backup
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACKUP_UNREACHABLE, BACKUP_WARNING
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
@@ -41,16 +41,16 @@ from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import Remedy, get_remedy, suggest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.workloads.scaling import get_desired_replicas
-from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.state.view import StoreView
 
 
-def find_backup_issues(context: IssueContext, job: Service, backup: Backup) -> Iterator[Issue]:
+def find_backup_issues(context: IssueContext, job: Service) -> Iterator[Issue]:
+    backup = get_backup(job.spec)
     if is_lost_since_restore(context.view, backup.volume):
         return  # The volume has its own issue. No backup can run, and a new destination would hide the existing ones.
     if not latest_backup_time(job) and backup.volume in _list_volumes_of_unstarted_slots(context.view):
         return
-    name, problem = backup.volume.name, find_worst_backup_problem(context.view, job, backup)
+    name, problem = backup.volume.name, find_worst_backup_problem(context.view, job)
     due_at, cause = find_missed_backup_time(context.view, job, context.now), _find_backup_outage_cause(context, backup)
     stalled = _find_stalled_task(context, job)
     finding = None if stalled is None else diagnose_task(context.view, stalled, context.placements, context.now)
@@ -119,8 +119,7 @@ def _build_backup_issue(job: Service, volume: str, since: float, text: str, reme
 
 
 def diagnose_backup_job(view: StoreView, service: Service) -> Iterator[Issue]:
-    backup = classify_system_task(service.spec)
-    if isinstance(backup, Backup) and (problem := find_worst_backup_problem(view, service, backup)) is not None:
+    if (problem := find_worst_backup_problem(view, service)) is not None:
         waits_for = f"user action: {problem.what}"
         yield Issue(
             about=f"service {service.name}",

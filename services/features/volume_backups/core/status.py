@@ -22,22 +22,21 @@ from swarmbus.dispatcher.core.local_volumes.requests import list_local_volumes
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.features.volume_backups.core.backup_loop import is_for_current_repository, is_last_snapshot_lost
 from swarmbus.features.volume_backups.core.restore_target import choose_backup_job
+from swarmbus.features.volume_backups.core.stored_policies import read_policy
 from swarmbus.features.volume_backups.core.stores import (
     Outage,
     backup_uses_store,
     find_store_node_outage,
-    iter_backup_jobs,
     iter_backup_stores,
 )
 from swarmbus.features.volume_backups.records import (
-    IS_ARCHIVE,
     RESTORE_TEST_LABEL,
     UNREACHABLE_EXIT_CODE,
     format_branch_remedy,
     format_consistency_remedy,
     select_job,
 )
-from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job
+from swarmbus.features.volume_backups.system_tasks import Backup, get_backup, is_cluster_job, list_backup_jobs
 from swarmbus.features.volume_backups.task_messages import (
     EARLIER_INSTANT,
     parse_conflicting_snapshot,
@@ -57,7 +56,7 @@ from swarmbus.kit.messages.volumes import (
     LocalVolumeEntry,
     VolumeProblem,
 )
-from swarmbus.kit.model.ids import NodeId, ServiceId
+from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import JobStatus, Service, Task, format_node_name
 from swarmbus.kit.model.previous_release.backup_results import parse_restore_test_failure
 from swarmbus.kit.model.states import TaskState
@@ -75,35 +74,32 @@ AWAIT_UPLOAD = suggest("wait for the new upload, and check it with ", swarmctl("
 _CONCLUSIVE = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 
 
-def backup_jobs_by_volume(view: StoreView) -> dict[VolumeKey, tuple[Service, Backup]]:
+def backup_jobs_by_volume(view: StoreView) -> dict[VolumeKey, Service]:
     """Return the job that a restore of each volume would use."""
     jobs: dict[VolumeKey, list[Service]] = {}
-    backups: dict[ServiceId, Backup] = {}
-    for job, backup in iter_backup_jobs(view):
+    for job, backup in list_backup_jobs(view.services.values()):
         jobs.setdefault(backup.volume, []).append(job)
-        backups[job.id] = backup
 
     def get_state(job: Service) -> str:
-        problem = find_worst_backup_problem(view, job, backups[job.id])
+        problem = find_worst_backup_problem(view, job)
         return "" if problem is None else problem.backup_state
 
-    chosen = {key: choose_backup_job(each, get_state) for key, each in jobs.items()}
-    return {key: (job, backups[job.id]) for key, job in chosen.items()}
+    return {key: choose_backup_job(each, get_state) for key, each in jobs.items()}
 
 
 def add_backup_statuses(view: StoreView, entries: Iterable[LocalVolumeEntry]) -> tuple[LocalVolumeEntry, ...]:
     """Return local volumes with the time of their last backup and the result of their last restore test."""
     jobs = backup_jobs_by_volume(view)
     return tuple(
-        _add_backup_status(view, entry, *jobs[key])
+        _add_backup_status(view, entry, jobs[key])
         if entry.volume.kept and (key := get_volume_key(entry.volume.held)) in jobs
         else entry
         for entry in entries
     )
 
 
-def _add_backup_status(view: StoreView, entry: LocalVolumeEntry, job: Service, backup: Backup) -> LocalVolumeEntry:
-    problem = find_worst_backup_problem(view, job, backup)
+def _add_backup_status(view: StoreView, entry: LocalVolumeEntry, job: Service) -> LocalVolumeEntry:
+    problem = find_worst_backup_problem(view, job)
     entry = replace(entry, backup_state="" if problem is None else problem.backup_state)
     if entry.backup_state in BACKUPS_UNUSABLE:
         return entry
@@ -111,14 +107,13 @@ def _add_backup_status(view: StoreView, entry: LocalVolumeEntry, job: Service, b
     if entry.backup_state == BACKUP_INCONSISTENT and not parse_restore_test_failure(restore_test):
         restore_test = ""  # The test passed on another snapshot, or in a release that didn't check for live files.
     # The job of an archive reports the time of its data, which a later run doesn't advance if the archiver has stalled.
-    is_archive = any(each.partition("=")[0] == IS_ARCHIVE for each in job.spec.task.container.env)
-    saved_at = latest_backup_time(job) if is_archive else get_backed_up_time(view, job)
+    saved_at = latest_backup_time(job) if read_policy(view, job).is_archive else get_backed_up_time(view, job)
     return replace(entry, saved_at=saved_at, restore_test=restore_test)
 
 
 def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
     """Yield backup problems: volumes without a backup, failed backups, and failed restore tests."""
-    covered = {backup.volume for _, backup in iter_backup_jobs(view)}
+    covered = {backup.volume for _, backup in list_backup_jobs(view.services.values())}
     data = [each for each in list_local_volumes(view, Filters()) if each.volume.kept and each.used_by]
     system = {find_system_volume(service.spec) for service in view.services.values()}
     unprotected = [
@@ -141,17 +136,18 @@ def find_backup_problems(view: StoreView) -> Iterator[VolumeProblem]:
                 "; if the volume is a cache, set volume-pin=no on its mount",
             ).fields,
         )
-    for job, backup in iter_backup_jobs(view):
-        problem = find_worst_backup_problem(view, job, backup)
+    for job, _ in list_backup_jobs(view.services.values()):
+        problem = find_worst_backup_problem(view, job)
         if problem is not None:
             yield problem
 
 
-def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> VolumeProblem | None:
+def find_worst_backup_problem(view: StoreView, job: Service) -> VolumeProblem | None:
     """Return the most serious problem with a job's backups.
 
     A failed attempt counts as a problem until a later attempt succeeds.
     """
+    backup = get_backup(job.spec)
     name, ref = backup.volume.name, format_volume_reference(view, backup.volume)
     is_cluster = is_cluster_job(job.spec)
 
@@ -162,12 +158,10 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
 
     outage, started_at = _inspect_store(view, backup, ref)
     if outage is not None and outage.is_permanent:
-        description = (
-            f"{name} has no backup: the node of its destination, {backup.destination[0]}, was removed from the cluster"
-        )
+        description = f"{name} has no backup: the node of its destination, {backup.to}, was removed from the cluster"
         return build_problem(BACKUP_LOST, description, outage.remedy)
     if outage is not None:
-        description = f"the backups of {name} at {backup.destination[0]} are unreachable: {outage.cause}"
+        description = f"the backups of {name} at {backup.to} are unreachable: {outage.cause}"
         return build_problem(BACKUP_UNREACHABLE, description, outage.remedy, outage.since)
     attempts = _list_backup_attempts(view, job)
     failures = list(takewhile(lambda task: task.status.state is not TaskState.COMPLETE, attempts))
@@ -181,10 +175,9 @@ def find_worst_backup_problem(view: StoreView, job: Service, backup: Backup) -> 
         description = f"the last backup of {name} failed: {last.error or f'its task is {last.state.name.lower()}'}"
         state = BACKUP_UNREACHABLE if is_unreachable else BACKUP_FAILED
         return build_problem(state, description, rerun, failures[-1].status.applied_at)
-    if is_last_snapshot_lost(job):
-        is_deferred = job.spec.task.copies is not None and job.spec.task.copies.stop
+    if is_last_snapshot_lost(job, policy := read_policy(view, job)):
         upload = swarmctl("volume backup", ref, *select_job("--to", is_cluster=True))
-        remedy = suggest("to upload it before its schedule, run ", upload) if is_deferred else AWAIT_UPLOAD
+        remedy = suggest("to upload it before its schedule, run ", upload) if policy.copy.stop else AWAIT_UPLOAD
         return build_problem(BACKUP_FAILED, f"the lost backup of {name} has not been replaced yet", remedy)
     # A run that uploaded nothing hasn't seen the repository.
     uploaded = next((each.status for each in attempts if each.status.saved), None)
@@ -280,7 +273,7 @@ def _find_missing_store_outage(view: StoreView, backup: Backup, ref: str) -> Out
     """
     if len(backup.destination) != 2:
         return None
-    location = backup.destination[0]
+    location = backup.to
     try:
         find_node(view, location.partition(":")[0])
     except NotFound, FailedPrecondition:
@@ -322,10 +315,10 @@ def format_volume_reference(view: StoreView, key: VolumeKey) -> str:
 
 
 def find_recovery(view: StoreView, key: VolumeKey) -> Recovery | None:
-    found = backup_jobs_by_volume(view).get(key)
-    if found is None:
+    job = backup_jobs_by_volume(view).get(key)
+    if job is None:
         return None
-    job, problem = found[0], find_worst_backup_problem(view, *found)
+    problem = find_worst_backup_problem(view, job)
     state = "" if problem is None else problem.backup_state
     has_data = bool(latest_backup_time(job)) and state != BACKUP_LOST
     return Recovery(job_name=job.name, has_data=has_data, is_unreachable=state == BACKUP_UNREACHABLE)

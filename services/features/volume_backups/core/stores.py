@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from msgspec import Struct
 
 from swarmbus.dispatcher.core.base.object_lookup import format_name_list, format_node_reference
-from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore
+from swarmbus.features.volume_backups.system_tasks import Backup, BackupStore, list_backup_jobs
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import Availability, NodeState
@@ -26,12 +26,6 @@ class Outage(Struct, frozen=True, kw_only=True):
     remedy: Remedy
     since: float = 0.0
     is_permanent: bool = False
-
-
-def iter_backup_jobs(view: StoreView) -> Iterator[tuple[Service, Backup]]:
-    for service in view.services.values():
-        if service.spec.task.copies is not None and isinstance(backup := classify_system_task(service.spec), Backup):
-            yield service, backup
 
 
 def iter_backup_stores(view: StoreView) -> Iterator[tuple[Service, BackupStore]]:
@@ -55,7 +49,9 @@ def backup_uses_store(backup: Backup, service: Service, store: BackupStore) -> b
 def list_volumes_in_store(view: StoreView, service: Service, store: BackupStore) -> list[str]:
     """Return the names of the volumes whose backup jobs use a store."""
     return sorted(
-        backup.volume.name for _, backup in iter_backup_jobs(view) if backup_uses_store(backup, service, store)
+        backup.volume.name
+        for _, backup in list_backup_jobs(view.services.values())
+        if backup_uses_store(backup, service, store)
     )
 
 

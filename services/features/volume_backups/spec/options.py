@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from swarmbus.features.volume_backups.spec.destinations import Destination
+from swarmbus.features.volume_backups.spec.destinations import Destination, parse_destination
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import CronSchedule
 from swarmbus.kit.model.syntax.cron import parse_cron, parse_zone
@@ -27,7 +27,6 @@ class BackupOptions(Struct, frozen=True, kw_only=True):
 
     to: str | None = None
     """The destination as the user wrote it."""
-    destination: Destination | None = None
     keep: tuple[str, ...] | None = None
     given: Mapping[str, str] = {}
     """Maps each environment variable that the destination requires to the name of the secret that has its value."""
@@ -43,6 +42,10 @@ class BackupOptions(Struct, frozen=True, kw_only=True):
     stop: bool | None = None
     before: str | None = None
     after: str | None = None
+
+    @property
+    def destination(self) -> Destination | None:
+        return None if self.to is None else parse_destination(self.to)
 
 
 def parse_restic_variable_name(text: str, path: str) -> str:

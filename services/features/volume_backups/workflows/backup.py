@@ -8,7 +8,9 @@ from secrets import token_hex
 from msgspec.structs import replace
 
 from swarmbus.client.client import Client
+from swarmbus.features.volume_backups.core.cluster_jobs import override_settings
 from swarmbus.features.volume_backups.core.restore_target import choose_backup_job
+from swarmbus.features.volume_backups.policies import StoredPolicy
 from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, PAUSE_SUFFIX
 from swarmbus.features.volume_backups.spec.destinations import parse_destination, parse_retention
 from swarmbus.features.volume_backups.spec.options import (
@@ -18,17 +20,14 @@ from swarmbus.features.volume_backups.spec.options import (
     parse_restic_variable_name,
     parse_time_zone,
 )
-from swarmbus.features.volume_backups.system_tasks import is_cluster_job, is_same_repository
-from swarmbus.features.volume_backups.workflows.cluster_copies import names_cluster_destination, update_cluster_job
-from swarmbus.features.volume_backups.workflows.jobs import (
-    create_or_update_backup_job,
-    find_backup_job,
+from swarmbus.features.volume_backups.system_tasks import (
+    get_backup,
+    is_cluster_job,
+    is_same_repository,
     list_backup_jobs,
-    with_forced_upload,
-    with_keep_current,
-    with_request,
 )
-from swarmbus.features.volume_backups.workflows.settings import get_job_settings
+from swarmbus.features.volume_backups.workflows import policies
+from swarmbus.features.volume_backups.workflows.cluster_copies import names_cluster_destination
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.volumes import BACKUP_LOST, VolumeProblem
 from swarmbus.kit.model import parsing
@@ -98,18 +97,15 @@ def parse_backup_options(
     reading: ErrorCollector, options: BackupOptions, keep: str | None, secrets: Iterable[str], removed: Iterable[str]
 ) -> BackupOptions:
     """Validate backup options, and return them with their parsed values. Errors are collected in ``reading``."""
-    given, destination = (
-        parse_secret_options(reading, secrets),
-        reading.parse_or_default(
-            parse_destination, None if options.to == CLUSTER_DESTINATION else options.to, "--to", None
-        ),
-    )
+    given = parse_secret_options(reading, secrets)
+    if options.to != CLUSTER_DESTINATION:
+        reading.parse_or_default(parse_destination, options.to, "--to", None)
     retention = reading.parse_or_default(parse_retention, keep, "--keep", None)
     reading.parse_or_default(parse_time_zone, options.time_zone, "--schedule-time-zone", None)
     reading.parse_or_default(parse_cron_expression, options.cron or None, "--schedule", None)
     if options.stop and (options.before or options.after):
         reading.add_error("--stop", NO_TASK_FOR_COMMAND, hint="choose --stop, or --before and --after")
-    return replace(options, destination=destination, keep=retention, given=given, removed=tuple(removed))
+    return replace(options, keep=retention, given=given, removed=tuple(removed))
 
 
 def parse_secret_options(reading: ErrorCollector, texts: Iterable[str]) -> dict[str, str]:
@@ -128,25 +124,23 @@ async def run_backup(
 ) -> BackupResult:
     """Apply a validated request to a volume's backup job, and run the job now regardless of its schedule."""
     key = await get_pinned_volume_key(context, volume)
-    known = await _find_job_to_run(context, key, options)
-    copied = None if known is None else known.spec.task.copies
-    stops = copied is not None and copied.stop if options.stop is None else options.stop
+    known = await _find_policy_to_run(context, key, options)
+    stops = known is not None and known.policy.copy.stop if options.stop is None else options.stop
     serving = await list_serving_tasks(context, (), (key,)) if stops and not detach else []
     request = token_hex(8) + (PAUSE_SUFFIX if pause else "")
-    if known is not None and is_cluster_job(known.spec):
-        job = await update_cluster_job(context, known, options)
+    if known is not None and known.policy.is_cluster:
+        job = (await policies.change_settings(context, known, lambda policy: override_settings(policy, options))).job
     elif known is not None and options == BackupOptions():
-        job = known
+        job = known.job
     else:
-        job = await create_or_update_backup_job(context, key, options, request)
+        job = (await policies.apply_volume_options(context, key, options, request)).job
     if keep_current:
-        now = await fetch_cluster_time(context)
-        job = await context.client.services.update(
-            job.id, lambda spec: with_forced_upload(with_request(with_keep_current(spec, now), request))
+        job = await policies.start_run(
+            context, job, request=request, keep_current=str(await fetch_cluster_time(context))
         )
     # Force a run, except for a new job without a schedule, which starts automatically.
     elif known is not None or options.cron:
-        job = await context.client.services.update(job.id, lambda spec: with_forced_upload(with_request(spec, request)))
+        job = await policies.start_run(context, job, request=request)
     if detach:
         return BackupResult(job=job)
     reported: set[str] = set()
@@ -178,18 +172,18 @@ async def run_backup(
     return BackupResult(job=job, snapshot=task.status.saved[-1], warning=task.status.error)
 
 
-async def _find_job_to_run(context: Context, key: VolumeKey, options: BackupOptions) -> Service | None:
-    """Return the job that a request refers to, or None if it needs a new one."""
-    services = await context.client.services.list()
-    own, cluster = find_backup_job(services, key), find_backup_job(services, key, is_cluster=True)
+async def _find_policy_to_run(context: Context, key: VolumeKey, options: BackupOptions) -> StoredPolicy | None:
+    """Return the policy that a request refers to, or None if it needs a new one."""
+    stored = await policies.fetch_policies(context)
+    own, cluster = policies.find_policy(stored, key), policies.find_policy(stored, key, is_cluster=True)
     if cluster is None:
         if options.to == CLUSTER_DESTINATION:
             raise FailedPrecondition(f"the cluster's backups don't include {key.name}: see `swarmctl backup status`")
         return own
     if options.to is not None:
-        to = get_job_settings(cluster.spec).to
-        return cluster if names_cluster_destination(options.to, to, own, has_secrets=bool(options.given)) else own
-    problem = None if own is None else await find_backup_problem(context, own)
+        to, job = cluster.policy.to, own.job if own else None
+        return cluster if names_cluster_destination(options.to, to, job, has_secrets=bool(options.given)) else own
+    problem = None if own is None else await find_backup_problem(context, own.job)
     return cluster if own is None or (problem is not None and problem.backup_state == BACKUP_LOST) else own
 
 
@@ -244,7 +238,7 @@ async def get_backup_job(context: Context, name: str, source: str | None = None)
     if source is None:
         return await choose_job(context, found)
     for job in sorted(found, key=lambda each: is_cluster_job(each.spec)):
-        to = get_job_settings(job.spec).to
+        to = get_backup(job.spec).to
         if source == to or (
             is_cluster_job(job.spec) and names_cluster_destination(source, to, None, has_secrets=False)
         ):

@@ -1,4 +1,4 @@
-"""Finds the copies of volumes at the cluster's destination, and changes the settings of cluster jobs."""
+"""Finds the copies of volumes at the cluster's destination."""
 
 from __future__ import annotations
 
@@ -23,15 +23,11 @@ from swarmbus.features.volume_backups.core.listings import (
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
 from swarmbus.features.volume_backups.records import (
     CLUSTER_DESTINATION,
-    OVERRIDES_LABEL,
 )
-from swarmbus.features.volume_backups.spec.options import BackupOptions
-from swarmbus.features.volume_backups.workflows import jobs
+from swarmbus.features.volume_backups.system_tasks import get_backup
 from swarmbus.features.volume_backups.workflows.repositories import BackupRepository, open_reader
-from swarmbus.features.volume_backups.workflows.settings import get_job_settings
-from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, NotFound, Unavailable
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import DOCKER, VolumeKey, get_volume_reference_names, is_volume_name
 from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.operations.context import Context
@@ -85,47 +81,9 @@ def names_cluster_destination(text: str, to: str, own: Service | None, *, has_se
     request has its own credentials, or if the user's job writes there.
     """
     text = text.rstrip("/")
-    if own is not None and text == get_job_settings(own.spec).to.rstrip("/"):
+    if own is not None and text == get_backup(own.spec).to.rstrip("/"):
         return False
     return text in {CLUSTER_DESTINATION, to} or (not has_secrets and text == to.rpartition("/")[0])
-
-
-def override_settings(spec: ServiceSpec, options: BackupOptions) -> ServiceSpec:
-    """Return a cluster job with settings that the leader then leaves unchanged. Raises InvalidArgument."""
-    if options.given or options.removed:
-        hint = "use `swarmctl backup enable`, or add --to with another destination for a separate job"
-        raise InvalidArgument.at("--secret", "cannot change the credentials of the cluster's backups", hint=hint)
-    if options.cron == "":
-        hint = "to back up less often, use --schedule; to stop all of them, run `swarmctl backup disable`"
-        raise InvalidArgument.at("--no-schedule", "does not apply to the cluster's backups", hint=hint)
-    overrides = cluster_jobs.list_overrides(spec)
-    changed = jobs.apply_backup_options(spec, replace(options, to=None, destination=None), None, ())
-    if options.cron or options.time_zone:
-        overrides.add(cluster_jobs.SCHEDULE)
-    if options.keep is not None:
-        overrides.add(cluster_jobs.KEEP)
-    if (copy := changed.task.copies) is not None and copy != spec.task.copies:
-        overrides.add(cluster_jobs.HOOKS)
-        if not (copy.stop or options.before is not None or options.after is not None):
-            overrides.remove(cluster_jobs.HOOKS)  # After --no-stop, the job inherits the user's hooks again.
-        if cluster_jobs.SCHEDULE not in overrides:
-            default = BackupOptions(cron=cluster_jobs.choose_default_cron(copy), time_zone="UTC")
-            changed = jobs.apply_backup_options(changed, default, None, ())
-    labels = {name: value for name, value in spec.annotations.labels.items() if name != OVERRIDES_LABEL}
-    if overrides:
-        labels[OVERRIDES_LABEL] = " ".join(sorted(overrides))
-    return replace(changed, annotations=replace(spec.annotations, labels=labels))
-
-
-async def update_cluster_job(context: Context, job: Service, options: BackupOptions) -> Service:
-    """Apply a request to a cluster job, and report the settings that changed."""
-    if override_settings(job.spec, options) == job.spec:
-        return job
-    updated = await context.client.services.update(job.id, lambda spec: override_settings(spec, options))
-    context.output.print_to_stderr(f"updated backup job {job.name}")
-    for line in jobs.describe_job_changes(job.spec, updated.spec):
-        context.output.print_to_stderr(f"  {line}")
-    return updated
 
 
 def get_source_repository(source: RecoverySource, name: str) -> BackupRepository:
@@ -135,7 +93,8 @@ def get_source_repository(source: RecoverySource, name: str) -> BackupRepository
 def name_repositories(volume: str, job: Service | None) -> dict[VolumeKey, str]:
     """Return the repositories that a volume's name can refer to. ``job`` is its cluster job, if it has one."""
     if job is not None:
-        return {backup.volume: backup.repository for _, backup in jobs.list_backup_jobs((job,))}
+        backup = get_backup(job.spec)
+        return {backup.volume: backup.repository}
     keys = (VolumeKey(engine=engine, name=volume.rpartition("/")[2]) for engine in ("", DOCKER))
     named = (key for key in keys if volume in get_volume_reference_names(key) and is_volume_name(key.name))
     return {key: cluster_jobs.name_cluster_repository(key) for key in named}

@@ -28,6 +28,7 @@ from swarmbus.features.volume_backups.system_tasks import (
     BackupStore,
 )
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, Problem, reject
+from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.objects import Node, Secret, Service, get_allocated_ports
 from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.spec_edits import replace_container
@@ -39,7 +40,7 @@ from swarmbus.kit.model.specs import (
     SecretReference,
     SecretSpec,
 )
-from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.task_declarations import declare_system_task
 from swarmbus.kit.model.workloads.manager_tasks import constrain_to_managers
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
@@ -50,12 +51,12 @@ from swarmbus.operations.system_services import (
     choose_unused_service_name,
     with_secrets,
 )
-from swarmbus.operations.temporary_tasks import TemporaryTask, open_temporary_task
+from swarmbus.operations.temporary_tasks import TemporaryTask, open_temporary_task, run_temporary_task
 
 PORT: Final = "backups"
 FIRST_PORT: Final = 4260
 """The default port of a backup store."""
-KEY_READER_NAME: Final = "read-backup-key"
+_READ_KEY: Final = TaskCall[None, bytes](command=("sh", "-c", f'cat "$SWARMBUS_SECRETS_DIR/{KEY}"'))
 READY_TIMEOUT_S: Final = 60.0
 
 
@@ -115,19 +116,22 @@ async def read_encryption_key(context: Context) -> str:
 
     No API returns secret data, so a temporary task reads the key. The key never appears in a log or an argument.
     """
-    client = context.client
-    known = build_secret_reference(await _require_encryption_key(context), KEY)
-    name = choose_unused_service_name(await client.services.list(), KEY_READER_NAME)
-    created = await client.services.create(with_secrets(service_spec(name, command=("sleep", "60")), [known]))
-    try:
-        await client.services.wait(created.id, timeout_s=READY_TIMEOUT_S)
-        task = next(each for each in await client.services.tasks(created.id) if each.status.state is TaskState.RUNNING)
-        code, out, err = await client.exec.run(task.id, ("sh", "-c", f'cat "$SWARMBUS_SECRETS_DIR/{KEY}"'))
-    finally:
-        await client.services.remove(created.id)
-    if code != 0:
-        raise FailedPrecondition(f"cannot read the backup key: {err.decode(errors='replace').strip()}")
-    return out.decode()
+    key = build_secret_reference(await _require_encryption_key(context), KEY)
+    spec = with_secrets(service_spec("backup-key-inspection", command=("true",)), [key])
+    return (await run_temporary_task(context, spec, _READ_KEY, "read the backup key")).decode()
+
+
+async def fetch_credentials(context: Context, given: Mapping[str, str], path: str) -> list[SecretReference]:
+    """Return a reference to the secret of each variable. Raises InvalidArgument about ``path`` if one is missing."""
+    missing, found = [], []
+    for variable, name in given.items():
+        try:
+            found.append(build_secret_reference(await context.client.secrets.get(name), variable))
+        except NotFound:
+            hint = f"`swarmctl secret create {name} FILE`"
+            missing.append(Problem(path=path, reason="refers to a secret that does not exist", value=name, hint=hint))
+    reject(missing)
+    return found
 
 
 async def get_backup_secret_references(
@@ -137,16 +141,7 @@ async def get_backup_secret_references(
 
     If the encryption key is created, tell the user how to display it.
     """
-    missing, found = [], []
-    for variable, name in given.items():
-        try:
-            found.append(build_secret_reference(await context.client.secrets.get(name), variable))
-        except NotFound:
-            hint = f"`swarmctl secret create {name} FILE`"
-            missing.append(
-                Problem(path="--secret", reason="refers to a secret that does not exist", value=name, hint=hint)
-            )
-    reject(missing)
+    found = await fetch_credentials(context, given, "--secret")
     key, is_new = (
         await ensure_generated_secret(context, KEY) if creates_key else (await _require_encryption_key(context), False)
     )
@@ -176,7 +171,7 @@ async def _require_encryption_key(context: Context) -> Secret:
 
 
 async def prepare_destination_args(
-    context: Context, text: str, destination: Destination, given: Sequence[SecretReference]
+    context: Context, text: str, destination: Destination | None, given: Sequence[SecretReference]
 ) -> tuple[str, ...]:
     """Return the arguments for a destination. For a directory on a node, create its backup store if needed."""
     if not isinstance(destination, NodeDestination):

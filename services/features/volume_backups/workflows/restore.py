@@ -29,7 +29,7 @@ from swarmbus.features.volume_backups.records import (
     PREFERS_DUMP,
 )
 from swarmbus.features.volume_backups.spec.destinations import parse_destination
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, is_cluster_job
+from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, get_backup, is_cluster_job, list_backup_jobs
 from swarmbus.features.volume_backups.task_messages import parse_fallback, reports_branch_choices, reports_inconsistency
 from swarmbus.features.volume_backups.workflows import cluster_copies, jobs
 from swarmbus.features.volume_backups.workflows.backup import (
@@ -42,7 +42,6 @@ from swarmbus.features.volume_backups.workflows.backup import (
 )
 from swarmbus.features.volume_backups.workflows.cluster_copies import fetch_cluster_sources
 from swarmbus.features.volume_backups.workflows.repositories import BackupRepository, open_repository
-from swarmbus.features.volume_backups.workflows.settings import get_job_settings
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
@@ -308,7 +307,7 @@ async def select_backup(context: Context, job: Service, volume: str, at: str | N
         # Only warn and continue, because the repository may be reachable again, or reachable from another node.
         context.output.print_to_stderr(f"warning: {problem.what}")
     listed = (job.job_status or JobStatus()).saved
-    before = get_job_settings(job.spec).before
+    before = job.spec.task.copies.before if job.spec.task.copies else ""
     if problem is not None and problem.backup_state == BACKUP_INCONSISTENT:
         context.output.print_to_stderr(f"warning: {problem.what}")
     selection = build_snapshot_selector(at, volume, listed, context.clock.wall())
@@ -386,8 +385,7 @@ async def _find_backup(context: Context, volume: str, options: RestoreOptions) -
         return found
     if options.source is None:
         job = await get_backup_job(context, volume)
-        [(_, backup)] = jobs.list_backup_jobs((job,))
-        return backup.volume, await select_backup(context, job, volume, options.at)
+        return get_backup(job.spec).volume, await select_backup(context, job, volume, options.at)
     prefix, _, name = volume.rpartition("/")
     if prefix not in {"", DOCKER, NODE_ENGINE_NAME} or not is_volume_name(name):
         raise InvalidArgument.at("volume", "must be NAME, docker/NAME, or node/NAME", volume)
@@ -398,8 +396,10 @@ async def _find_backup(context: Context, volume: str, options: RestoreOptions) -
     selection = build_snapshot_selector(options.at, name, (), context.clock.wall())
     engine = prefix or await _infer_volume_engine(context, name)
     key = VolumeKey(engine="" if engine == NODE_ENGINE_NAME else engine, name=name)
-    local_job = jobs.find_backup_job(await context.client.services.list(), key)
-    repository = name if local_job is None else jobs.get_job_repository(local_job).repository
+    known = list_backup_jobs(await context.client.services.list())
+    repository = next(
+        (own.repository for job, own in known if own.volume == key and not is_cluster_job(job.spec)), name
+    )
     source = await open_repository(context, repository, options.source, secrets, creates_key=False)
     return key, BackupSelection(source, selection)
 
@@ -428,10 +428,9 @@ async def _find_cluster_backup(
             )
         return None
     if cluster is not None:
-        [(_, backup)] = jobs.list_backup_jobs((cluster,))
         with suppress(FailedPrecondition):  # The snapshot can be older than the job.
             if (request := await select_backup(context, cluster, volume, options.at)).selected_snapshot is not None:
-                return backup.volume, request
+                return get_backup(cluster.spec).volume, request
     return await _search_sources(
         context, sources, cluster_copies.name_repositories(volume, cluster), volume, options.at
     )

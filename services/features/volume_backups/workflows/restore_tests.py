@@ -23,11 +23,17 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmbus.features.volume_backups.records import RESTORE_TEST_JOB_LABEL, RESTORE_TEST_LABEL
-from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME, Restore, is_same_repository
+from swarmbus.features.volume_backups.policies import BackupPolicy
+from swarmbus.features.volume_backups.records import RESTORE_TEST_JOB_LABEL
+from swarmbus.features.volume_backups.system_tasks import (
+    TESTED_VOLUME,
+    Restore,
+    get_backup,
+)
 from swarmbus.features.volume_backups.workflows import restore
 from swarmbus.features.volume_backups.workflows.backup import get_backup_job
-from swarmbus.features.volume_backups.workflows.jobs import get_job_repository, list_backup_jobs
+from swarmbus.features.volume_backups.workflows.jobs import get_job_repository
+from swarmbus.features.volume_backups.workflows.policies import update_policy
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound, Outdated
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
@@ -121,7 +127,7 @@ async def run_restore_test(
 ) -> str:
     """Test a volume's backup, record the result on its backup job, and return a summary; raises if the test fails."""
     job = await get_backup_job(context, ref, source)
-    [(_, backup)] = list_backup_jobs((job,))
+    backup = get_backup(job.spec)
     selected = await restore.select_backup(context, job, ref, at)
     request = RestoreTestRequest(
         job_id=job.id,
@@ -334,15 +340,15 @@ def _select_service(users: Sequence[VolumeUser], volume: str, name: str | None) 
 async def _record_result(context: Context, job: Service, result: str) -> None:
     """Record the test result in a label of the backup job, unless the job has a new repository."""
     label = f"{format_timestamp(context.clock.wall())}: {result}"[:MESSAGE_CHARACTERS_MAX]
+    tested = get_backup(job.spec)
 
-    def with_result(spec: specs.ServiceSpec) -> specs.ServiceSpec:
-        if not is_same_repository(job.spec.task, spec.task):
+    def check_repository(policy: BackupPolicy) -> BackupPolicy:
+        if (policy.repository, policy.destination) != (tested.repository, tested.destination):
             raise Outdated(f"the result was not recorded, because the destination of {job.name} changed")
-        labels = {**spec.annotations.labels, RESTORE_TEST_LABEL: label}
-        return replace_labels(spec, labels)
+        return policy
 
     try:
-        await context.client.services.update(job.id, with_result)
+        await update_policy(context, job, check_repository, restore_test=label)
     except (NotFound, Outdated) as error:
         context.output.print_to_stderr(f"warning: {error}")
 

@@ -4,27 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
+from swarmbus.features.volume_backups.core.policy_changes import apply_options, describe_changes
 from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, KEY
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.stack_keys import StackBackup
-from swarmbus.features.volume_backups.workflows import jobs, repositories
-from swarmbus.features.volume_backups.workflows.settings import get_job_settings
+from swarmbus.features.volume_backups.workflows import jobs, policies, repositories
 from swarmbus.features.volume_backups.workflows.stack_jobs import encode_backups
 from swarmbus.kit.errors import InvalidArgument
-from swarmbus.kit.model.ids import SecretId
-from swarmbus.kit.model.objects import Secret, Service
 from swarmbus.kit.model.releases.records import PlanAction
-from swarmbus.kit.model.security.system_secrets import build_secret_reference
-from swarmbus.kit.model.specs import Annotations, Replicated, SecretReference, SecretSpec, ServiceSpec
+from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
     find_local_volume_mounts,
     get_source_engine,
 )
-from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
 from swarmbus.operations.context import Context
-from swarmbus.spec.field_differences import diff_specs
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
 
@@ -58,77 +53,44 @@ async def plan_steps(
     wanted = list_backups(backups, services)
     if not wanted:
         return ()
-    planner = _BackupPlanner(await context.client.services.list(), await context.client.secrets.list(), planned_secrets)
+    existing = await context.client.services.list()
+    stored = await policies.fetch_policies(context)
+    secrets = {secret.name for secret in await context.client.secrets.list() if not secret.superseded_by}
+    steps: dict[tuple[str, str], ObjectDeployStep] = {}
+
+    def add_step(verb: PlanAction, noun: str, name: str, why: str) -> None:
+        steps[noun, name] = ObjectDeployStep(verb=verb.value, noun=noun, name=name, why=why)
+
     for key, options in wanted:
-        await planner.add_volume_backup(context, key, options)
-    return tuple(planner.steps.values())
-
-
-class _BackupPlanner:
-    def __init__(
-        self, services: Iterable[Service], secrets: Iterable[Secret], planned_secrets: Collection[str]
-    ) -> None:
-        self._services = tuple(services)
-        self._secrets = {secret.name: secret for secret in secrets if not secret.superseded_by}
-        self._coming = planned_secrets
-        self.steps: dict[tuple[str, str], ObjectDeployStep] = {}
-
-    async def add_volume_backup(self, context: Context, key: VolumeKey, options: BackupOptions) -> None:
-        """Add the steps for the backup of one volume."""
-        given = [self._build_secret_reference(name, file) for file, name in options.given.items()]
-        given.append(self._plan_builtin_secret(KEY, "encrypts all backups"))
+        for name in options.given.values():
+            if name not in secrets and name not in planned_secrets:
+                hint = f"`swarmctl secret create {name} FILE`"
+                raise InvalidArgument.at("x-backup.secrets", "refers to a secret that does not exist", name, hint)
+        if KEY not in secrets:
+            add_step(PlanAction.CREATE, "secret", KEY, "encrypts all backups")
         assert options.to is not None, "x-backup requires a destination"
-        destination: tuple[str, ...] = (options.to,)
+        where: tuple[str, ...] = (options.to,)
         if isinstance(options.destination, NodeDestination):
-            given.append(
-                self._plan_builtin_secret(BACKUP_SERVER_SECRET, "grants access to the backup directories on nodes")
-            )
-            node = await context.client.nodes.get(options.destination.node)
-            store_service = repositories.find_backup_store(self._services, node, options.destination)
-            if store_service is None:
-                self._add_step(
+            if BACKUP_SERVER_SECRET not in secrets:
+                add_step(
                     PlanAction.CREATE,
-                    "service",
-                    repositories.choose_backup_store_name(self._services, node, options.destination),
-                    f"stores backups in {options.to}",
+                    "secret",
+                    BACKUP_SERVER_SECRET,
+                    "grants access to the backup directories on nodes",
                 )
-            destination = (
-                options.to,
-                str(0 if store_service is None else repositories.get_backup_store_port(store_service)),
-            )
-        known = jobs.find_backup_job(self._services, key)
-        job = jobs.apply_backup_options(
-            jobs.build_default_backup_job(self._services, key) if known is None else known.spec,
-            options,
-            destination,
-            given,
-        )
-        settings = get_job_settings(job)
-        assert settings.schedule is not None, "stack backups always have a schedule"
-        why = f"backs up {key.name} to {options.to}, {settings.schedule.cron}"
+            node = await context.client.nodes.get(options.destination.node)
+            store = repositories.find_backup_store(existing, node, options.destination)
+            if store is None:
+                name = repositories.choose_backup_store_name(existing, node, options.destination)
+                add_step(PlanAction.CREATE, "service", name, f"stores backups in {options.to}")
+            where += (str(0 if store is None else repositories.get_backup_store_port(store)),)
+        known = policies.find_policy(stored, key)
+        policy = apply_options(policies.propose_policy(stored, key) if known is None else known.policy, options, where)
+        assert policy.schedule is not None, "stack backups always have a schedule"
+        why = f"backs up {key.name} to {options.to}, {policy.schedule.cron}"
         if known is None:
-            self._add_step(PlanAction.CREATE, "service", job.annotations.name, why)
-        elif job == known.spec:
-            self._add_step(PlanAction.LEAVE, "service", known.name, why)
+            add_step(PlanAction.CREATE, "service", await policies.choose_job_name(context, policy.repository), why)
         else:
-            differences = diff_specs(known.spec, job)
-            fields = ", ".join(each.field for each in differences if not each.field.endswith(DECLARATION_LABEL))
-            changes = "".join(f"; {line}" for line in jobs.describe_job_changes(known.spec, job))
-            self._add_step(PlanAction.UPDATE, "service", known.name, f"{why}; changes {fields}{changes}")
-
-    def _plan_builtin_secret(self, name: str, why: str) -> SecretReference:
-        """Return a reference to a built-in secret, and plan to create the secret if it is missing."""
-        if name not in self._secrets:
-            self._add_step(PlanAction.CREATE, "secret", name, why)
-        return self._build_secret_reference(name, name, is_planned=True)
-
-    def _build_secret_reference(self, name: str, file: str, *, is_planned: bool = False) -> SecretReference:
-        known = self._secrets.get(name)
-        if known is None and not is_planned and name not in self._coming:
-            hint = f"`swarmctl secret create {name} FILE`"
-            raise InvalidArgument.at("x-backup.secrets", "refers to a secret that does not exist", name, hint)
-        placeholder = Secret(id=SecretId(""), spec=SecretSpec(annotations=Annotations(name=name)))
-        return build_secret_reference(known or placeholder, file)
-
-    def _add_step(self, verb: PlanAction, noun: str, name: str, why: str) -> None:
-        self.steps[noun, name] = ObjectDeployStep(verb=verb.value, noun=noun, name=name, why=why)
+            verb = PlanAction.LEAVE if policy == known.policy else PlanAction.UPDATE
+            add_step(verb, "service", known.job.name, "; ".join((why, *describe_changes(known.policy, policy))))
+    return tuple(steps.values())

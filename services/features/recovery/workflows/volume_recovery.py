@@ -12,12 +12,9 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import max_concurrent_tasks, spreads_replicas
+from swarmbus.features.recovery.core.cluster_policies import list_plain_volumes
 from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH, Snapshot, list_open_branches
-from swarmbus.features.volume_backups.core.cluster_jobs import (
-    VOLUME_KIND,
-    list_plain_volumes,
-    name_cluster_repository,
-)
+from swarmbus.features.volume_backups.core.cluster_jobs import VOLUME_KIND, name_cluster_repository
 from swarmbus.features.volume_backups.core.data_items import (
     DataItem,
     ItemProblem,
@@ -34,7 +31,7 @@ from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Config, LocalVolume, Object, Resource, Service
+from swarmbus.kit.model.objects import LocalVolume, Object, Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.status.volume_availability import find_available_copy, get_volume_node_name
@@ -67,8 +64,7 @@ async def list_volume_items(
     """Return an item for each plain volume of a saved state."""
     services = [each for each in objects if isinstance(each, Service)]
     volumes = [each for each in objects if isinstance(each, LocalVolume)]
-    configs = (each for each in objects if isinstance(each, Config))
-    pinned = list_plain_volumes(services, volumes, configs, (each for each in objects if isinstance(each, Resource)))
+    pinned = list_plain_volumes(objects)
     # A volume can be pinned and uploaded after the last state that has its service, which would then start empty.
     unrecorded = set(_iter_mounted_volumes(services)) - {get_volume_key(each.held) for each in volumes if each.kept}
     if not (keys := sorted({*pinned, *unrecorded})):

@@ -1,4 +1,4 @@
-"""Supplies the job that copies each database to the cluster's destination, and the age of that copy. Does no I/O.
+"""Supplies the policy that copies each database to the cluster's destination, and the age of that copy. Does no I/O.
 
 Invariants:
 
@@ -14,17 +14,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, history, stored
-from swarmbus.features.databases.core.remote_copies import build_copy_tags
+from swarmbus.features.databases.core.remote_copies import build_copy_tags, build_policy
 from swarmbus.features.databases.records import Database, Engine, Operation
-from swarmbus.features.databases.task_contract import PROGRAM, Program
-from swarmbus.features.volume_backups import records
 from swarmbus.features.volume_backups.core import cluster_jobs
 from swarmbus.features.volume_backups.core.cluster_coverage import STALE_GRACE_S, get_job_coverage
-from swarmbus.features.volume_backups.core.cluster_jobs import ClusterBackupsPart, ItemCoverage
-from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
+from swarmbus.features.volume_backups.core.cluster_jobs import ItemCoverage
 from swarmbus.features.volume_backups.core.status import get_backed_up_time, latest_backup_time
+from swarmbus.features.volume_backups.policies import BackupPolicy
+from swarmbus.features.volume_backups.spec.options import build_backup_schedule
 from swarmbus.kit.model.objects import Object, Service
-from swarmbus.kit.model.specs import ServiceSpec, VolumeCopy
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -34,7 +32,8 @@ from swarmbus.kit.state.view import StoreView
 _KIND: Final = "database"
 
 
-def _list_claimed_volumes(objects: Sequence[Object], pinned: Iterable[VolumeKey]) -> Iterator[VolumeKey]:
+def list_claimed_volumes(objects: Sequence[Object], pinned: Iterable[VolumeKey]) -> Iterator[VolumeKey]:
+    """Yield the volumes that aren't backed up or recovered as plain ones."""
     owned, downloads, mounted = set[str](), set[str](), set[str]()
     databases = {server.id: record.spec for server, record in stored.list_saved(objects)}
     for service in (obj for obj in objects if isinstance(obj, Service)):
@@ -80,25 +79,24 @@ def _has_own_source(view: StoreView, database: Database) -> bool:
     return archiver is not None and definitions.writes_archive(archiver, database)
 
 
-def _list_jobs(view: StoreView, destination: ClusterDestination) -> Iterator[ServiceSpec]:
+def list_database_policies(view: StoreView) -> Iterator[BackupPolicy]:
+    """Yield the defaults of the cluster jobs, without a destination. They must not depend on the time."""
     for server, database in _list_permanent(view):
         if _is_being_filled(view, server) or not _has_own_source(view, database):
             continue
         terms = history.read_terms(database)
         # The server's ID outlasts promotions and recoveries, and unlike the first term, no operator can choose it.
         tags = build_copy_tags(database, terms, since=terms[-1].since, history=server.id)
-        copy, env = VolumeCopy(name=tags.volume), {records.EXTRA_TAGS: ",".join(tags.format())}
-        cron = cluster_jobs.EVERY_FIVE_MINUTES
-        if database.engine is Engine.POSTGRES:
-            cron, env[records.IS_ARCHIVE] = cluster_jobs.EVERY_MINUTE, "yes"
-        elif not database.is_stopped:
-            # The dump stays until the next one. If the server stops, an ``after`` hook holds the volume for minutes.
-            copy = replace(copy, before=" ".join((*PROGRAM, Program.WRITE_COPY)))
-        repository = database.name + records.DATABASE_REPOSITORY_SUFFIX
-        yield cluster_jobs.build_cluster_job(destination, copy, repository, cron=cron, env=env)
+        is_archive = database.engine is Engine.POSTGRES
+        schedule = build_backup_schedule(
+            cluster_jobs.EVERY_MINUTE if is_archive else cluster_jobs.EVERY_FIVE_MINUTES, "UTC"
+        )
+        policy = build_policy(database, tags)
+        # The dump stays until the next one. If the server stops, an ``after`` hook holds the volume for minutes.
+        yield replace(policy, copy=replace(policy.copy, after=""), schedule=schedule)
 
 
-def _list_coverage(view: StoreView, now: float) -> Iterator[ItemCoverage]:
+def list_database_coverage(view: StoreView, now: float) -> Iterator[ItemCoverage]:
     jobs = cluster_jobs.index_cluster_jobs(view)
     for server, database in _list_permanent(view):
         job = jobs.get(VolumeKey(engine="", name=history.get_backed_up_volume(database)))
@@ -133,8 +131,3 @@ def _describe_lag(view: StoreView, server: Service, database: Database, job: Ser
     if wanted_at < as_of + STALE_GRACE_S or now < server.meta.updated_at + STALE_GRACE_S:
         return ""
     return f"the copy of database {name} ends at {format_timestamp(as_of)}: its archive has no later commit"
-
-
-PART: Final = ClusterBackupsPart(
-    list_claimed_volumes=_list_claimed_volumes, list_jobs=_list_jobs, list_coverage=_list_coverage
-)
