@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import shutil
 import signal
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from tests.support.nodes.database_commands import Databases
 from tests.support.nodes.swarm import SwarmNode
 from tests.support.third_party.database_runtimes import download_runtime
 from tests.support.third_party.minio import CREDENTIALS, SECRETS, run_minio
-from tests.support.waiting import wait_until
+from tests.support.waiting import scaled, wait_until
 
 pytestmark = MARKS
 ORDERS = "select string_agg(id::text, ',' order by id) from orders"
@@ -101,10 +102,14 @@ def test_archiver_moves_and_continues_remote_copy_when_its_node_is_removed(tmp_p
         with manager.client() as client:
             (archiver,) = (x for x in client.services.tasks("shop-archiver") if not x.status.state.terminal)
             assert archiver.node_id == client.nodes.get("n2").id
-            lose_host(manager, worker)
-            with suppress(ProcessLookupError):  # A task outlives its node's processes.
-                os.kill(archiver.status.pid, signal.SIGTERM)
-            wait_until(lambda: not Path(f"/proc/{archiver.status.pid}/cwd").exists(), "the archiver has exited")
+            # A task outlives its node's processes. The descriptor refers to this process even if its ID is reused.
+            with open(os.pidfd_open(archiver.status.pid), "rb") as process:
+                assert archiver.id in "".join(
+                    Path(f"/proc/{archiver.status.pid}/{name}").read_text() for name in ("cmdline", "environ")
+                )
+                lose_host(manager, worker)
+                signal.pidfd_send_signal(process.fileno(), signal.SIGTERM)
+                assert select.select([process], [], [], scaled(60))[0], "the archiver exits"
         db.query("shop", "insert into orders values (2)")
         unarchived = db.read_time("shop")
         db.query("shop", "insert into orders values (3)")
