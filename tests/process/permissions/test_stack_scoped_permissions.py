@@ -28,7 +28,11 @@ from swarmbus.client.credential import Credential, save_credential
 from swarmbus.features.alerts import messages as alerts
 from swarmbus.features.applications.cluster_builds import messages as builds
 from swarmbus.features.applications.core import follow_messages as follows
+from swarmbus.features.databases import messages as databases
+from swarmbus.features.databases.core.definitions import build_instance
+from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.recovery import messages as recovery
+from swarmbus.features.volume_backups import policies
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.gateway.core.authorization.stack_permissions import RULES
 from swarmbus.kit.errors import SwarmError
@@ -86,6 +90,7 @@ from swarmbus.kit.model.specs import (
     SecretSpec,
     ServiceSpec,
     TaskSpec,
+    VolumeCopy,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import MountType, TaskState
@@ -461,6 +466,24 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
     quotas.REMOVE_QUOTA.name: lambda _: [quotas.RemoveQuotaRequest(stack="prod*")],
     recovery.GET_REPORT.name: lambda _: [recovery.ReportRequest()],
     recovery.READ_KIT_SECRETS.name: lambda _: [recovery.KitSecretsRequest()],
+    databases.LIST_DATABASES.name: lambda _: [databases.ListDatabasesRequest(name=name) for name in ("", "prod_db")],
+    databases.UPDATE_DATABASE.name: lambda _: [
+        databases.UpdateDatabaseRequest(
+            database=Database(
+                name="prod_db",
+                stack="prod",
+                engine=Engine.VALKEY,
+                instance=build_instance("prod_db", Engine.VALKEY, 9, "0a"),
+                port=30600,
+            )
+        )
+    ],
+    policies.LIST_POLICIES.name: lambda _: [Empty()],
+    policies.UPDATE_POLICY.name: lambda _: [
+        policies.UpdatePolicyRequest(
+            name="site_backup", policy=policies.BackupPolicy(copy=VolumeCopy(name="prod_data"), repository="data")
+        )
+    ],
     alerts.TRY.name: lambda _: [alerts.TryAlertRequest(name="x")],
     identity.UNLOCK_KEY.name: lambda _: [identity.UnlockKeyRequest()],
 }
