@@ -20,6 +20,10 @@ from msgspec.structs import fields, replace
 from swarmbus.dispatcher.core.permissions.dropped_grants import DROPPED_GRANTS
 from swarmbus.dispatcher.core.permissions.operator_volumes import OPERATOR_VOLUMES
 from swarmbus.features.applications.core.follow_messages import RETRY_BRANCH
+from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core.stored import RECORDS
+from swarmbus.features.databases.messages import UPDATE_DATABASE, UpdateDatabaseRequest
+from swarmbus.features.databases.records import ArchiveOrigin, Database, EmptyOrigin, Engine, Runtime
 from swarmbus.gateway.core.authorization.role_permissions import MINIMUM_ROLE
 from swarmbus.kit.errors import PermissionDenied
 from swarmbus.kit.messages import control, sign_ins
@@ -113,6 +117,21 @@ def build_service(name: str, port: str, **container: Any) -> Service:
     )
 
 
+def build_database(name: str) -> Database:
+    instance = definitions.build_instance(name, Engine.POSTGRES, 17, "0a")
+    stack = name.partition("_")[0]
+    database = Database(name=name, stack=stack, engine=Engine.POSTGRES, instance=instance, port=30600)
+    return replace(database, is_confined=True, has_network=True)
+
+
+def generate_database_requests(name: str) -> Iterator[UpdateDatabaseRequest]:
+    """Yield requests to create a database: an empty one, and a copy of a protected volume and of another stack's."""
+    database, runtime = build_database(name), Runtime(image="")
+    yield UpdateDatabaseRequest(database=database, runtime=runtime, origin=EmptyOrigin())
+    for volume in ("site_sso", "shop_web"):
+        yield UpdateDatabaseRequest(database=database, runtime=runtime, origin=ArchiveOrigin(archive_volume=volume))
+
+
 def build_cluster() -> Iterator[Object]:
     yield from map(build_account, (OPERATOR, SITE_OPERATOR, VIEWER))
     yield from map(a_node, ("n1", "n2"))
@@ -128,6 +147,13 @@ def build_cluster() -> Iterator[Object]:
         yield LocalVolume(id=f"n1/docker/{name}", node_id="n1", held=HeldVolume(name=name, engine="docker"), kept=True)
     for name in ("site_unused", "shop_unused"):
         yield Network(id=name, spec=NetworkSpec(annotations=annotate(name), driver=DriverConfig(name="overlay")))
+    for database in map(build_database, ("site_new", "shop_new")):
+        for name in definitions.list_secret_names(database.name):
+            yield Secret(id=name, spec=SecretSpec(annotations=specs.build_annotations(database, name), data=b"x"))
+        annotations = specs.build_annotations(database, definitions.get_network_name(database.name))
+        yield Network(
+            id=annotations.name, spec=NetworkSpec(annotations=annotations, driver=DriverConfig(name="overlay"))
+        )
 
 
 LOGINS = [
@@ -146,13 +172,16 @@ def is_protected(kind: type, name: str) -> bool:
 
 def generate_requests(method: Any, name: str, objects: Sequence[Object]) -> Iterator[Any]:
     """Yield requests for the object with this name, with at most one flag each. A new request field needs values here."""
+    if method is UPDATE_DATABASE:
+        yield from generate_database_requests(name)
+        return
     noun = method.name.rpartition("_")[2]
     matching = (each for each in objects if type(each).__name__.lower() == noun and getattr(each, "name", "") == name)
     stored = next((each for each in matching if not getattr(each, "superseded_by", None)), None)
     labeled = replace(annotate(name), labels={**annotate(name).labels, "team": "web"})
     annotations = (labeled, replace(annotate("site_x"), name=name), replace(annotate("shop_x"), name=name))
     spec = stored.spec if isinstance(stored, Service) else build_spec(name)
-    specs = {
+    choices = {
         "service": [
             *(replace(spec, annotations=each) for each in annotations),
             replace(spec, mode=Replicated(replicas=2)),
@@ -171,7 +200,7 @@ def generate_requests(method: Any, name: str, objects: Sequence[Object]) -> Iter
         "stack": [name.partition("_")[0], ""],
         "registry_auth": [credentials()],
         "version": [0 if stored is None else stored.meta.version],
-        "spec": specs.get(noun, []),
+        "spec": choices.get(noun, []),
         "change": [AppChange.of_variables({"A": "1"})],
         "revision": [None],
         "source": [
@@ -211,6 +240,10 @@ def assert_only_permitted_changes(user: User, before: Sequence[Object], after: S
             assert not is_protected(Service, name), key
             assert not user.stacks or name.startswith("site_"), key
             continue
+        if server_id := RECORDS.get_key(obj):
+            assert not is_protected(Service, new[Service, server_id].name), key
+            assert not user.stacks or RECORDS.decode(obj).spec.stack == "site", key
+            continue
         if isinstance(obj, Secret) and (scope := get_login_scope(obj)):
             assert scope[1] == "site" or (scope[1] and not user.stacks), key
             assert scope != ("docker.io", "site"), "a protected service pulls with this login"
@@ -226,6 +259,7 @@ def assert_only_permitted_changes(user: User, before: Sequence[Object], after: S
             key
             in {
                 (Extension, APPS_KIND),
+                (Extension, "swarmbus-databases"),
                 (Extension, "swarmbus-operator-volumes"),
                 (Extension, "swarmbus-dropped-grants"),
             }

@@ -20,6 +20,7 @@ from swarmbus.dispatcher.shell.control import ControlApi
 from swarmbus.dispatcher.shell.images import ImageLookupBroker
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.watches import WatchStreams
+from swarmbus.features.databases import handlers as databases
 from swarmbus.features.volume_backups import controller as backup_policies
 from swarmbus.gateway.core.authorization.role_permissions import find_authorization_error
 from swarmbus.gateway.core.forwarding import RequestOrigin
@@ -138,6 +139,7 @@ class Manager:
         self._requests = RequestProcessor(self._table, runtime, leader, state, leader, leader)
         ControlApi(self._requests, WatchStreams(state, None)).serve()
         backup_policies.register_handlers(self._requests)
+        databases.register_handlers(self._requests)
         no_agents = SimpleNamespace(get_connected_nodes=tuple)
         self._table.on_call(images.RESOLVE, ImageLookupBroker(state, ids, no_agents).resolve)
 
