@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Self
 
 from swarmbus.client.api_part import ApiPart, import_attribute
-from swarmbus.client.connection import ControlConnection, OrderT, WithoutLeader
+from swarmbus.client.connection import ControlConnection, WithoutLeader
 from swarmbus.client.socket import control_socket
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.errors import NotFound
@@ -394,11 +394,6 @@ async def fetch_gateway_status(client: Client) -> IngressStatus:
     from swarmbus.kit.messages import routes  # noqa: PLC0415 - few commands need these messages
 
     return await client._connection.call(routes.STATUS, Empty())
-
-
-async def send_write(client: Client, method: Call[OrderT, Empty], request: OrderT) -> None:
-    """Like ``call_method``, but apply a write exactly once."""
-    await client._connection.order(method, request)
 
 
 async def call_method(client: Client, method: Call[Request, Reply], request: Request) -> Reply:

@@ -22,7 +22,7 @@ PART: Final = ObjectsPart(
         OwnerType(
             kind=POLICIES_KIND,
             noun="a backup policy",
-            hint="use `swarmctl volume backup`, or `swarmctl db update` for a database",
+            hint="use `volume backup` of a current swarmctl, or `db update` for a database",
         ),
     ),
     task_commands=(SAVE, FILL, STORE),

@@ -150,6 +150,11 @@ def build_update_op(stored_object: Object, *, base: int | None = None) -> Op:
     )
 
 
+def build_write_op(stored_object: Object) -> Op:
+    """Return an update operation, or a create operation for an object that has never been stored."""
+    return build_update_op(stored_object) if stored_object.meta.version else create(stored_object)
+
+
 def build_remove_op(stored_object: Object, *, base: int | None = None) -> Op:
     """Return a remove operation. ``base`` defaults to the object's version."""
     version = stored_object.meta.version if base is None else base

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.client.client import call_method, send_write
+from swarmbus.client.client import call_method, send_order
 from swarmbus.client.connection import IN_NAME_OF
 from swarmbus.client.credential import Credential, read_credential
 from swarmbus.dispatcher.core.control.backup import plan_backup_restore, split_into_batches
@@ -93,7 +93,7 @@ async def report(blog: Blog, *results: messages.FollowerResult, **poll: str) -> 
 
 
 async def propose(blog: Blog, error: str = "", **settings: str) -> None:
-    await send_write(blog.client, messages.FOLLOW_BRANCH, messages.FollowRequest(stack="blog", url=URL, **settings))
+    await send_order(blog.client, messages.FOLLOW_BRANCH, messages.FollowRequest(stack="blog", url=URL, **settings))
     await report(blog, messages.FollowerResult(job_id=(await report(blog)).jobs[0].id, branch="main", error=error))
     await eventually(lambda: error or FOLLOWS.read(blog.state, "blog").proposal is None)
 
@@ -139,7 +139,7 @@ def test_operators_cannot_control_follower_or_read_its_secrets(run: Any) -> None
             lambda: client.services.create(ServiceSpec(annotations=name, task=reader)),
             lambda: client.services.create(ServiceSpec(annotations=name, task=neighbor)),
             lambda: call_method(client, messages.REPORT_FOLLOWER, own_report),
-            lambda: send_write(client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog")),
+            lambda: send_order(client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog")),
             lambda: propose(blog),
         )
         await client.users.update("ben", stacks=())
@@ -180,7 +180,7 @@ def test_follower_loses_access_on_unfollow_or_removal(run: Any, removes_app: boo
         if removes_app:
             await blog.client.services.remove("blog_web")
         else:
-            await send_write(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
+            await send_order(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
         await eventually(lambda: not list_owned(blog))
         with acting_with(credential), pytest.raises(Unauthenticated):
             await blog.client.services.list()
@@ -196,9 +196,9 @@ def test_unfollow_needs_force_during_release_of_follower(run: Any) -> None:
         with acting_with(get_credential(blog)):
             deploying = await blog.start_watched_release(render(web=web))
         with pytest.raises(FailedPrecondition, match="release 1 is deploying"):
-            await send_write(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
+            await send_order(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
         deploying.cancel()
-        await send_write(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog", force=True))
+        await send_order(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog", force=True))
         await eventually(lambda: not list_owned(blog))
 
     run(test)
@@ -214,7 +214,7 @@ def test_leader_stops_periodic_work_after_last_unfollow(run: Any, monkeypatch: p
     async def test(blog: Blog) -> None:
         await follow(blog)
         assert all(results)
-        await send_write(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
+        await send_order(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
         await eventually(lambda: not results[-1] and not list_owned(blog))
 
     monkeypatch.setattr(FollowLeader, "reconcile", record)
@@ -269,7 +269,7 @@ def test_polls_cause_no_writes_and_each_problem_is_one_issue(run: Any, monkeypat
             assert len(issues) == 2
         assert not (await report(blog, commit=COMMIT)).jobs
         with acting_as("ana"):
-            await send_write(blog.client, messages.RETRY_BRANCH, messages.RetryFollowRequest(stack="blog"))
+            await send_order(blog.client, messages.RETRY_BRANCH, messages.RetryFollowRequest(stack="blog"))
         assert (await report(blog, commit=COMMIT)).jobs
         assert blog.state.services[service.id].spec_version <= service.spec_version + 1
 
@@ -281,7 +281,7 @@ def test_restored_follow_is_paused_until_admin_repeats_it(run: Any) -> None:
         await follow(blog)
         old = get_credential(blog)
         (backup,) = split_into_batches([(*list_owned(blog), FOLLOWS.find(blog.state, "blog"))])
-        await send_write(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
+        await send_order(blog.client, messages.UNFOLLOW_BRANCH, messages.UnfollowRequest(stack="blog"))
         await eventually(lambda: not list_owned(blog))
         blog.swarm.write(*plan_backup_restore(blog.state, backup)[0].ops)
         await eventually(lambda: not list_owned(blog))

@@ -8,10 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.services import remove_service, update_service
+from swarmbus.features.volume_backups import controller
 from swarmbus.features.volume_backups.core.stored_policies import POLICIES, read_policy, update_policy
 from swarmbus.features.volume_backups.policies import BackupPolicy, BackupRun, JobOverrides, UpdatePolicyRequest
-from swarmbus.features.volume_backups.spec.options import build_backup_schedule
+from swarmbus.features.volume_backups.spec.options import BackupOptions, build_backup_schedule
 from swarmbus.features.volume_backups.workflows import policies
+from swarmbus.features.volume_backups.workflows.backup import run_backup
 from swarmbus.kit.errors import Conflict, FailedPrecondition
 from swarmbus.kit.messages.control import RemoveServiceRequest, UpdateServiceRequest
 from swarmbus.kit.model.objects import SavedVolume, Secret
@@ -20,6 +22,7 @@ from swarmbus.kit.model.security.system_secrets import build_secret_reference
 from swarmbus.kit.model.spec_edits import replace_container, replace_labels
 from swarmbus.kit.model.specs import Annotations, ReplicatedJob, SecretSpec, VolumeCopy
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.scaling import with_forced_update
@@ -28,6 +31,7 @@ from tests.support.simulated.backup_policies import build_job, change_policy, re
 from tests.support.simulated.simulated_control import client_of
 from tests.unit.dispatcher.test_volume_pinning import a_database
 from tests.unit.recovery import test_enabled_backups as enabled
+from tests.unit.recovery.test_recovery_plan import Recovered, save
 from tests.unit.volume_backups.test_backup_state import job_spec
 
 # The names are spelled out, because the jobs of 0.5.0 have exactly these.
@@ -177,3 +181,53 @@ def test_command_applies_its_change_on_top_of_concurrent_one(migrated):
 
     asyncio.run(update())
     assert read_policy(migrated.state, migrated.service("job")) == replace(POLICY, keep=(), tags=("new",))
+
+
+def run_as_admin(swarm, workflow):
+    async def scenario():
+        async with client_of(swarm, ADMIN) as client:
+            return await workflow(Context(client, CallbackReporter(None)))
+
+    return asyncio.run(scenario())
+
+
+def back_up(swarm, volume="data", **options):
+    flags = {"detach": True, "keep_current": False, "pause": False}
+    return run_as_admin(swarm, lambda context: run_backup(context, volume, BackupOptions(**options), **flags)).job
+
+
+def test_remedy_starts_job_that_recovery_holds(migrated):
+    new = Recovered()
+    new.write(record_migration(new.state))
+    new.recover(save(migrated), restore_data=new.restore_volume)
+    assert new.service("job").spec.task.placement.constraints == (HELD,)
+    assert "swarmctl volume backup node/data" in str(new.report)
+    back_up(new, "node/data")
+    new.advance_time(5)
+    assert TaskState.RUNNING in {task.status.state for task in new.tasks("job")}
+
+
+@pytest.mark.parametrize("typed", ["OTHER", "abcdef123456"])
+def test_policy_has_exact_name_of_secret(migrated, typed):
+    migrated.write(create(Secret(id="abcdef123456", spec=SecretSpec(annotations=Annotations(name="other"), data=b"v"))))
+    job = back_up(migrated, given={"AWS_ACCESS_KEY_ID": typed})
+    assert read_policy(migrated.state, job).secrets == {"AWS_ACCESS_KEY_ID": "other"}
+
+
+def test_policies_are_read_from_jobs_under_previous_leader(swarm, monkeypatch):
+    monkeypatch.setattr(controller, "register_handlers", lambda _: None)
+    assert [each.policy for each in run_as_admin(swarm, policies.fetch_policies)] == [POLICY]
+
+
+def test_new_schedule_resumes_suspended_job(swarm):
+    mode = ReplicatedJob(schedule=replace(build_backup_schedule("@daily", "UTC"), suspended=True))
+    swarm.update_service("job", replace(swarm.service("job").spec, mode=mode))
+    assert back_up(swarm).spec.mode.schedule.suspended
+    assert not back_up(swarm, cron="0 3 * * *").spec.mode.schedule.suspended
+
+
+def test_job_gets_owner_if_its_record_exists(swarm):
+    swarm.write(*map(create, POLICIES.build(swarm.state, swarm.service("job").id, POLICY)))
+    swarm.write(record_migration(swarm.state))
+    swarm.advance_time(1)
+    assert get_owner_id(swarm.service("job").spec)

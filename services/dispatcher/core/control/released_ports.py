@@ -37,7 +37,7 @@ from swarmbus.kit.model.specs import PortConfig
 from swarmbus.kit.model.syntax.image_names import identify_repository
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create
+from swarmbus.kit.state.transaction import Op, build_remove_op, build_write_op
 from swarmbus.kit.state.view import StoreView
 
 DEPLOYMENT_S: Final = 300.0
@@ -127,4 +127,4 @@ def _build_writes(view: StoreView, key: str, ports: tuple[ReleasedPort, ...]) ->
         yield build_remove_op(stored)
     elif fitting != _read(view, key):
         for each in RELEASED_PORTS.build(view, key, fitting):
-            yield build_update_op(each) if each.meta.version else create(each)
+            yield build_write_op(each)

@@ -61,7 +61,7 @@ from swarmbus.kit.model.workloads.leases import (
     measure_record_bytes,
 )
 from swarmbus.kit.state.state import ObjectChangeEvent
-from swarmbus.kit.state.transaction import Op, build_update_op, create
+from swarmbus.kit.state.transaction import Op, build_write_op
 from swarmbus.kit.state.view import StoreView
 
 CLOCK_RATE_MARGIN: Final = 0.05
@@ -360,6 +360,4 @@ def _find_caller(view: StoreView, call: LeaseCall) -> _Caller:
 
 
 def _build_ops(view: StoreView, service_id: ServiceId, lease: StoredLease) -> tuple[Op, ...]:
-    return tuple(
-        build_update_op(each) if each.meta.version else create(each) for each in LEASES.build(view, service_id, lease)
-    )
+    return tuple(map(build_write_op, LEASES.build(view, service_id, lease)))

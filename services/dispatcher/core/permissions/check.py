@@ -86,7 +86,7 @@ from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
 from swarmbus.kit.model.workloads.system_tasks import StackImageStore, classify_system_task
 from swarmbus.kit.state.state import StoreState, get_changed_object
 from swarmbus.kit.state.tables import TABLE_OF, decode_object
-from swarmbus.kit.state.transaction import Action, Op, build_update_op, create
+from swarmbus.kit.state.transaction import Action, Op, build_write_op
 from swarmbus.kit.state.view import get_task_spec
 
 _NO_SPEC = ServiceSpec(annotations=Annotations())
@@ -155,7 +155,7 @@ class PermissionCheck:
             if isinstance(old, Service) and isinstance(new, Service | None) and op.id == getattr(result.obj, "id", ""):
                 grants = self._record_dropped_grant(old, new)
         self._check_not_build(request, result)
-        ops = (build_update_op(each) if each.meta.version else create(each) for each in records.values())
+        ops = map(build_write_op, records.values())
         return replace(result, ops=(*result.ops, *ops, *grants))
 
     def _check_not_build(self, request: object, result: RequestResult) -> None:
@@ -170,7 +170,7 @@ class PermissionCheck:
         is_written = result.ops and isinstance(request, CreateServiceRequest | UpdateServiceRequest)
         if is_written and isinstance(result.obj, Service):
             for each in build_restored_record(self._state, result.obj):
-                yield build_update_op(each) if each.meta.version else create(each)
+                yield build_write_op(each)
 
     def _revoke_grants(self, request: object, result: RequestResult) -> tuple[Op, ...]:
         """Return the writes with which an admin's request overrides the grants that operators have dropped."""

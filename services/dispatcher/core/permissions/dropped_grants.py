@@ -22,7 +22,7 @@ from swarmbus.kit.model.objects import Resource, get_spec_stack
 from swarmbus.kit.model.security.grants import Grant
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create
+from swarmbus.kit.state.transaction import Op, build_remove_op, build_write_op
 from swarmbus.kit.state.view import StoreView
 
 DROPPED_GRANTS: Final = RecordKind(
@@ -68,7 +68,7 @@ def record_dropped_grant(view: StoreView, grant: Grant) -> tuple[Op, ...]:
         return ()
     grants = (grant, *(each for each in list_dropped_grants(view, name) if each != grant))
     written = DROPPED_GRANTS.build(view, name.lower(), limit_grants(grants[:GRANTS_MAX]))
-    return tuple(build_update_op(each) if each.meta.version else create(each) for each in written)
+    return tuple(map(build_write_op, written))
 
 
 def revoke_service_grants(view: StoreView, name: str) -> tuple[Op, ...]:

@@ -18,7 +18,7 @@ from swarmbus.cli.framework.parser import (
     argument,
     boolean_flag,
 )
-from swarmbus.client.client import Client, call_method, send_write
+from swarmbus.client.client import Client, call_method, send_order
 from swarmbus.features.applications.cli.app_argument import add_app_argument, get_named_app, require_directory_app
 from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.git.follow.settings import TOKEN_BYTES_MAX
@@ -132,7 +132,7 @@ async def _show_logs(context: Context, flags: argparse.Namespace) -> int | None:
 @declare_command("retry", "deploy the branch's current commit again", _APP_ARGUMENT)
 async def _retry(context: Context, flags: argparse.Namespace) -> None:
     status, _ = await _find_follow(context, flags)
-    await send_write(context.client, messages.RETRY_BRANCH, messages.RetryFollowRequest(stack=status.app))
+    await send_order(context.client, messages.RETRY_BRANCH, messages.RetryFollowRequest(stack=status.app))
     context.output.print_line(f"requested a deployment of {status.branch}: `swarmctl git ls` shows its result")
 
 
@@ -145,7 +145,7 @@ async def _retry(context: Context, flags: argparse.Namespace) -> None:
 async def _unfollow(context: Context, flags: argparse.Namespace) -> None:
     status, _ = await _find_follow(context, flags)
     request = messages.UnfollowRequest(stack=status.app, force=flags.force)
-    await send_write(context.client, messages.UNFOLLOW_BRANCH, request)
+    await send_order(context.client, messages.UNFOLLOW_BRANCH, request)
     context.output.print_line(f"{status.app} no longer follows {status.url}, and keeps running")
     if status.state is messages.FollowState.DEPLOYING:
         context.output.print_to_stderr(f"warning: a deployment was stopped: see `swarmctl stack history {status.app}`")

@@ -31,7 +31,7 @@ from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceReq
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.networking.network_drivers import is_overlay
-from swarmbus.kit.model.objects import Network, Object, Secret, Service
+from swarmbus.kit.model.objects import Network, Secret, Service
 from swarmbus.kit.model.ownership import OWNER_LABEL, get_owner_id
 from swarmbus.kit.model.port_protections import keep_protections
 from swarmbus.kit.model.security.users import User, UserRole
@@ -42,7 +42,7 @@ from swarmbus.kit.model.states import UpdateState
 from swarmbus.kit.model.storage.local_volumes import is_volume_name
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.state.state import StoreState
-from swarmbus.kit.state.transaction import Op, build_update_op, create
+from swarmbus.kit.state.transaction import build_write_op, create
 
 
 def list_visible_records(state: StoreState, name: str, user: User | None) -> tuple[DatabaseRecord, ...]:
@@ -101,7 +101,7 @@ class DatabaseUpdate:
         # Both services can declare the same kind of resource.
         ops = list({(op.table, op.id): op for result in results for op in result.ops}.values())
         if not has_labels and record != self._old:
-            ops += map(_build_write, stored.RECORDS.build(state, server_id, record))
+            ops += map(build_write_op, stored.RECORDS.build(state, server_id, record))
         changed = [result.obj for result in results if result.ops and result.obj is not None]
         return RequestResult(ops=tuple(ops), obj=changed[0] if changed else self._server, others=tuple(changed[1:]))
 
@@ -307,7 +307,7 @@ class DatabaseUpdate:
             result = update_service(self._state, update, self._now, raft, is_derived=True)
         assert isinstance(result.obj, Service), "the request writes a service"
         volumes = () if self._operator is None else build_operator_record(self._state, result.obj)
-        return replace(result, ops=(*result.ops, *map(_build_write, volumes)))
+        return replace(result, ops=(*result.ops, *map(build_write_op, volumes)))
 
     def _without_readable_archive(self, spec: ServiceSpec) -> ServiceSpec:
         """Let an operator restore an admin's database in their stack. They can already give their services its password."""
@@ -335,7 +335,3 @@ class DatabaseUpdate:
             return result
         service = replace(result.obj, spec_version=lost.spec_version + 1)
         return RequestResult(ops=(create(service), create(build_spec_version(service))), obj=service)
-
-
-def _build_write(obj: Object) -> Op:
-    return build_update_op(obj) if obj.meta.version else create(obj)

@@ -336,7 +336,7 @@ async def _apply_job(
     is_on_node = len(source.where) > 1
     is_default = is_on_node and database.engine is Engine.VALKEY
     # The options have no ``keep``, so the job deletes only its own snapshots.
-    options = BackupOptions(given=remote.secrets, cron=VALKEY_SCHEDULE if is_default else SCHEDULE)
+    options = BackupOptions(given=source.name_secrets(remote.secrets), cron=VALKEY_SCHEDULE if is_default else SCHEDULE)
     job = await policies.create_policy(context, database.name, apply_options(policy, options, source.where))
     interval = "hour" if is_default else "five minutes"
     context.output.print_to_stderr(f"{job.name} copies the backups of {database.name} to {remote.to} every {interval}")

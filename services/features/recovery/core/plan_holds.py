@@ -16,7 +16,7 @@ from swarmbus.kit.model.specs import Replicated, ReplicatedJob, ServiceSpec, is_
 from swarmbus.kit.model.states import DependencyCondition, MountType, RestartCondition, TaskState
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.databases import recognize_database
-from swarmbus.kit.model.storage.local_volumes import is_stored_on_node
+from swarmbus.kit.model.storage.local_volumes import get_volume_key, get_volume_reference_names, is_stored_on_node
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas
@@ -37,7 +37,10 @@ def hold_service(service: Service) -> tuple[Service, Remedy]:
         placement = spec.task.placement
         return with_placement(spec, replace(placement, constraints=(*dict.fromkeys((*placement.constraints, HELD)),)))
 
-    return change_specs(service, hold), swarmctl("service update --constraint-rm", HELD, service.name)
+    command = swarmctl("service update --constraint-rm", HELD, service.name)
+    if copy := service.spec.task.copies:
+        command = swarmctl("volume backup", get_volume_reference_names(get_volume_key(copy))[1])
+    return change_specs(service, hold), command
 
 
 def stop_service(service: Service, reason: str) -> tuple[Service, Note]:

@@ -107,7 +107,7 @@ def _reconcile_records(view: StoreView, key: Key) -> Iterator[AtomicWriteStep]:
     """Give each job a record. Only its labels change, so it keeps its tasks and its history, and doesn't run."""
     for stored in list_policies(view):
         spec, puts = attach_policy(view, stored.job.id, stored.job.spec, stored.policy)
-        if puts:
+        if puts or spec != stored.job.spec:
             yield AtomicWriteStep(key=key, puts=(*puts, replace(stored.job, spec=spec)))
     if key == _NEW_TERM:  # At any other time, a restore may have stored a record ahead of its job.
         for record in view.resources.values():

@@ -86,7 +86,8 @@ def _merge_schedule(old: CronSchedule | None, options: BackupOptions) -> CronSch
             raise InvalidArgument.at("--schedule-time-zone", "requires a schedule", options.time_zone, hint)
         return None
     base = base or build_backup_schedule(cron, "UTC")
-    return replace(base, cron=cron, time_zone=options.time_zone or base.time_zone)
+    suspended = base.suspended and not options.cron
+    return replace(base, cron=cron, time_zone=options.time_zone or base.time_zone, suspended=suspended)
 
 
 def _merge_secrets(old: Mapping[str, str], options: BackupOptions) -> dict[str, str]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.dispatcher.core.base.results import RequestResult
@@ -28,7 +28,8 @@ from swarmbus.kit.model.objects import Object, Resource, Service
 from swarmbus.kit.model.ownership import OWNER_LABEL
 from swarmbus.kit.model.spec_edits import add_labels, replace_labels, replace_task
 from swarmbus.kit.model.specs import ServiceSpec
-from swarmbus.kit.state.transaction import build_update_op, create
+from swarmbus.kit.model.workloads.constraints import HELD
+from swarmbus.kit.state.transaction import build_write_op
 from swarmbus.kit.state.view import StoreView
 
 POLICIES: Final = RecordKind(POLICIES_KIND, "backup policies, by the ID of their job", BackupPolicy)
@@ -72,7 +73,10 @@ def update_policy(view: StoreView, request: UpdatePolicyRequest, fresh_id: str, 
         raise Conflict(f"backup job {request.name} was modified concurrently: try again")
     job_id = ServiceId(stored.job.id if stored else fresh_id)
     spec = build_job_spec(view, request.name, request.policy, stored.job.spec if stored else None)
-    spec = replace_task(spec, force_update=spec.task.force_update + request.starts_run)
+    if request.starts_run:
+        constraints = tuple(each for each in spec.task.placement.constraints if each != HELD)
+        placement = replace(spec.task.placement, constraints=constraints)
+        spec = replace_task(spec, force_update=spec.task.force_update + 1, placement=placement)
     if request.restore_test:
         spec = add_labels(spec, {RESTORE_TEST_LABEL: request.restore_test})
     spec, writes = attach_policy(view, job_id, spec, request.policy)
@@ -81,5 +85,5 @@ def update_policy(view: StoreView, request: UpdatePolicyRequest, fresh_id: str, 
     else:
         update = UpdateServiceRequest(service_id=job_id, version=stored.job.meta.version, spec=spec)
         result = update_service(view, update, now, is_derived=True)
-    ops = (build_update_op(obj) if obj.meta.version else create(obj) for obj in writes)
+    ops = map(build_write_op, writes)
     return RequestResult(ops=(*ops, *result.ops), obj=result.obj)

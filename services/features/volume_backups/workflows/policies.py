@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from secrets import token_hex
 from typing import Final
 
@@ -21,11 +22,8 @@ from swarmbus.features.volume_backups.policies import (
 )
 from swarmbus.features.volume_backups.spec.destinations import format_retention
 from swarmbus.features.volume_backups.spec.options import BackupOptions
-from swarmbus.features.volume_backups.workflows.repositories import (
-    get_backup_secret_references,
-    prepare_destination_args,
-)
-from swarmbus.kit.errors import Conflict, NotFound
+from swarmbus.features.volume_backups.workflows.repositories import open_repository
+from swarmbus.kit.errors import Conflict, NotFound, PermissionDenied, Unimplemented
 from swarmbus.kit.messages.control import ServiceReply
 from swarmbus.kit.messages.method import Empty
 from swarmbus.kit.model.objects import Service
@@ -41,9 +39,10 @@ _CONFLICT_PAUSE_S: Final = 0.05
 
 async def fetch_policies(context: Context) -> Sequence[StoredPolicy]:
     """Return all policies. Users other than admins get only what the jobs show them."""
-    if not await context.is_admin():
-        return list_saved_policies(await context.client.services.list())
-    return (await call_method(context.client, LIST_POLICIES, Empty())).policies
+    if await context.is_admin():
+        with suppress(Unimplemented, PermissionDenied):  # A manager runs 0.5.0, so no job has a record.
+            return (await call_method(context.client, LIST_POLICIES, Empty())).policies
+    return list_saved_policies(await context.client.services.list())
 
 
 async def _send(context: Context, request: UpdatePolicyRequest) -> Service:
@@ -132,8 +131,8 @@ async def apply_volume_options(
     old = propose_policy(policies, key) if known is None else known.policy
     # Validate the options first, so that a conflict is rejected before a secret or a backup store is created.
     policy_changes.apply_options(old, options)
-    given = await get_backup_secret_references(context, options.destination, options.given, creates_key=True)
-    where = await prepare_destination_args(context, options.to, options.destination, given) if options.to else ()
+    source = await open_repository(context, old.repository, options.to, options.given, creates_key=True)
+    options, where = replace(options, given=source.name_secrets(options.given)), source.where
     if known is not None:
         return await change_settings(
             context, known, lambda policy: policy_changes.apply_options(policy, options, where)

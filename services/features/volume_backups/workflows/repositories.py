@@ -6,7 +6,7 @@ A backup store is a service that stores backups in a directory on a node.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Final, NamedTuple
 
@@ -20,7 +20,6 @@ from swarmbus.features.volume_backups.records import (
 )
 from swarmbus.features.volume_backups.spec.destinations import (
     STORE_VOLUME,
-    Destination,
     NodeDestination,
     parse_destination,
 )
@@ -75,17 +74,32 @@ class BackupRepository(NamedTuple):
         """The last arguments of every program that opens the repository."""
         return self.repository, *self.where
 
+    def name_secrets(self, variables: Container[str]) -> dict[str, str]:
+        """Return the exact name of each variable's secret, for which a user may have typed an ID."""
+        return {each.target.name: each.secret_name for each in self.given if each.target.name in variables}
+
 
 async def open_repository(
-    context: Context, name: str, to: str, given: Mapping[str, str], *, creates_key: bool, image: str = ""
+    context: Context, name: str, to: str | None, given: Mapping[str, str], *, creates_key: bool, image: str = ""
 ) -> BackupRepository:
     """Return the repository ``name`` at a valid destination. ``given`` has the names of its credentials' secrets.
 
-    For a directory on a node, this creates the backup store if needed.
+    For a directory on a node, this creates the backup store if needed. Without ``to``, it only resolves the secrets.
     """
-    destination = parse_destination(to)
-    references = await get_backup_secret_references(context, destination, given, creates_key=creates_key)
-    where = await prepare_destination_args(context, to, destination, references)
+    references = await fetch_credentials(context, given, "--secret")
+    key, is_new = (
+        await ensure_generated_secret(context, KEY) if creates_key else (await _require_encryption_key(context), False)
+    )
+    if is_new:
+        context.output.print_to_stderr(
+            "backups are encrypted: run `swarmctl volume key` and store the key safely, in case the cluster is lost"
+        )
+    references.append(build_secret_reference(key, KEY))
+    where: tuple[str, ...] = (to,) if to else ()
+    if to and isinstance(destination := parse_destination(to), NodeDestination):
+        secret, _ = await ensure_generated_secret(context, BACKUP_SERVER_SECRET)
+        references.append(build_secret_reference(secret, BACKUP_SERVER_SECRET))
+        where += (str(get_backup_store_port(await ensure_backup_store(context, destination, references[-1]))),)
     return BackupRepository(name, where, tuple(references), image)
 
 
@@ -134,31 +148,6 @@ async def fetch_credentials(context: Context, given: Mapping[str, str], path: st
     return found
 
 
-async def get_backup_secret_references(
-    context: Context, destination: Destination | None, given: Mapping[str, str], *, creates_key: bool
-) -> list[SecretReference]:
-    """Return the secret references for a backup. ``given`` has the destination's credentials.
-
-    If the encryption key is created, tell the user how to display it.
-    """
-    found = await fetch_credentials(context, given, "--secret")
-    key, is_new = (
-        await ensure_generated_secret(context, KEY) if creates_key else (await _require_encryption_key(context), False)
-    )
-    if is_new:
-        context.output.print_to_stderr(
-            "backups are encrypted: run `swarmctl volume key` and store the key safely, in case the cluster is lost"
-        )
-    found.append(build_secret_reference(key, KEY))
-    if isinstance(destination, NodeDestination):
-        found.append(
-            build_secret_reference(
-                (await ensure_generated_secret(context, BACKUP_SERVER_SECRET))[0], BACKUP_SERVER_SECRET
-            )
-        )
-    return found
-
-
 async def _require_encryption_key(context: Context) -> Secret:
     try:
         return await context.client.secrets.get(KEY)
@@ -168,15 +157,6 @@ async def _require_encryption_key(context: Context) -> Secret:
             f"secret create {KEY} FILE`"
         )
         raise
-
-
-async def prepare_destination_args(
-    context: Context, text: str, destination: Destination | None, given: Sequence[SecretReference]
-) -> tuple[str, ...]:
-    """Return the arguments for a destination. For a directory on a node, create its backup store if needed."""
-    if not isinstance(destination, NodeDestination):
-        return (text,)
-    return text, str(get_backup_store_port(await ensure_backup_store(context, destination, given[-1])))
 
 
 async def ensure_backup_store(context: Context, destination: NodeDestination, store_secret: SecretReference) -> Service:

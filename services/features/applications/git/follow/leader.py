@@ -25,7 +25,7 @@ from swarmbus.kit.model.security.users import UserRole, parse_caller_name
 from swarmbus.kit.model.stacks import matches_any_stack
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.syntax.image_names import is_stack_name
-from swarmbus.kit.state.transaction import Op, build_remove_op, build_update_op, create
+from swarmbus.kit.state.transaction import Op, build_remove_op, build_write_op
 
 PROPOSAL_S: Final = 900.0
 
@@ -169,6 +169,6 @@ class FollowLeader:
         if follow == old:
             return ()
         if follow is not None:
-            return [build_update_op(x) if x.meta.version else create(x) for x in FOLLOWS.build(state, app, follow)]
+            return [build_write_op(x) for x in FOLLOWS.build(state, app, follow)]
         user = state.resources.get(provisioning.get_user_id(old.name)) if old else None
         return [build_remove_op(each) for each in (FOLLOWS.find(state, app), user) if each is not None]

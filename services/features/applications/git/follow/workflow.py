@@ -13,7 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.client.client import call_method, send_write
+from swarmbus.client.client import call_method, send_order
 from swarmbus.features.applications.core import follow_messages as messages
 from swarmbus.features.applications.workflows.sharing import share_app
 from swarmbus.kit.errors import Conflict, DeadlineExceeded, FailedPrecondition, SwarmError
@@ -35,14 +35,14 @@ _UPLINKS: Final = "169.254.0.0/16"
 async def follow_branch(deployment: Deployment, request: messages.FollowRequest) -> messages.FollowList:
     """Return the status after the first poll. ``deployment`` shares the application."""
     context, settings_id = deployment.context, SystemIds().new("settings")
-    await send_write(context.client, messages.FOLLOW_BRANCH, replace(request, settings_id=settings_id))
+    await send_order(context.client, messages.FOLLOW_BRANCH, replace(request, settings_id=settings_id))
     context.output.print_to_stderr(f"checking {request.url} from the cluster")
     try:
         return await _wait_for_poll(deployment, request.stack, settings_id)
     except SwarmError:
         with suppress(SwarmError):
             withdrawal = messages.UnfollowRequest(stack=request.stack, settings_id=settings_id)
-            await send_write(context.client, messages.UNFOLLOW_BRANCH, withdrawal)
+            await send_order(context.client, messages.UNFOLLOW_BRANCH, withdrawal)
             context.output.on_interrupt = ""
         raise
 
