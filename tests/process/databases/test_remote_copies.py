@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import select
 import shutil
@@ -14,6 +13,7 @@ import pytest
 
 from swarmbus.features.databases.core.archiver_moves import MOVE_KIND
 from swarmbus.features.databases.records import Engine
+from swarmbus.kit import portable
 from tests.support.nodes.database_cluster import MARKS, DatabaseCluster, database_cluster
 from tests.support.nodes.database_commands import Databases
 from tests.support.nodes.swarm import SwarmNode
@@ -103,12 +103,12 @@ def test_archiver_moves_and_continues_remote_copy_when_its_node_is_removed(tmp_p
             (archiver,) = (x for x in client.services.tasks("shop-archiver") if not x.status.state.terminal)
             assert archiver.node_id == client.nodes.get("n2").id
             # A task outlives its node's processes. The descriptor refers to this process even if its ID is reused.
-            with open(os.pidfd_open(archiver.status.pid), "rb") as process:
+            with open(portable.pidfd_open(archiver.status.pid), "rb") as process:
                 assert archiver.id in "".join(
                     Path(f"/proc/{archiver.status.pid}/{name}").read_text() for name in ("cmdline", "environ")
                 )
                 lose_host(manager, worker)
-                signal.pidfd_send_signal(process.fileno(), signal.SIGTERM)
+                portable.pidfd_send_signal(process.fileno(), signal.SIGTERM)
                 assert select.select([process], [], [], scaled(60))[0], "the archiver exits"
         db.query("shop", "insert into orders values (2)")
         unarchived = db.read_time("shop")

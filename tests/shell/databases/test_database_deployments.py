@@ -7,17 +7,19 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from swarmbus.features.databases.records import Engine
+from swarmbus.features.databases.records import EmptyOrigin, Engine
 from swarmbus.features.databases.workflows import attachments
-from swarmbus.features.databases.workflows.lifecycle import new_database
+from swarmbus.features.databases.workflows.lifecycle import apply_database, new_database
 from swarmbus.features.databases.workflows.stack_plan import plan_deployment, plan_rollback
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.apps.app import App, AttachmentRequest, Trust
+from swarmbus.kit.model.ownership import get_owner_id
 from swarmbus.kit.model.releases.records import ReleaseStatus, SettingsReport
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Annotations, DriverConfig, NetworkAttachmentConfig, ServiceSpec
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.stack_expiry import expires_with_stack
+from swarmbus.releases.workflows.deploy import deploy_stack
 from swarmbus.releases.workflows.planning.providers import StackState
 from tests.shell.databases.test_database_guards import (
     ADMIN,
@@ -33,6 +35,7 @@ from tests.shell.databases.test_database_guards import (
 )
 from tests.shell.databases.test_database_operations import Step
 from tests.shell.databases.test_database_operations import replace_programs as replace_programs
+from tests.support.simulated.backup_policies import record_migration, reopen_migration
 from tests.unit.databases.test_database_stack_keys import parse
 
 NATIVE = "x-driver: process, command: a"
@@ -102,6 +105,21 @@ def test_admins_database_is_confined_only_next_to_confined_database(has_confined
     cluster.create_service(replace_task(job, networks=(network,)))
     created = cluster.run(lambda context: new_database(context, "shop_new", stack="shop"))
     assert created.is_confined is has_confined_database
+
+
+@pytest.mark.parametrize("is_migrated", [False, True])
+@pytest.mark.parametrize("caller", [ADMIN, OPERATOR])
+def test_leader_admits_deployment_that_changes_database(caller: Any, is_migrated: bool) -> None:
+    cluster = build_cluster()
+    cluster.write((record_migration if is_migrated else reopen_migration)(cluster.state))
+    database = define("shop_db", is_confined=caller is OPERATOR)
+    cluster.run(lambda context: apply_database(context, database, EmptyOrigin()))
+    assert bool(get_owner_id(cluster.state.find_service_by_name("shop_db").spec)) is is_migrated
+    content = "services: {db: {x-database: postgres, mem_limit: 512M}}"
+    result = cluster.run(
+        lambda context: deploy_stack(context.client, content=content, name="shop", dry_run=True), caller=caller
+    )
+    assert [(each.action, each.name) for each in result.changes] == [("update", "shop_db")]
 
 
 def test_rollback_keeps_database_that_earlier_release_lacked() -> None:

@@ -40,8 +40,11 @@ from swarmbus.kit.messages.quotas import PlannedService
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import NetworkId, ServiceId
 from swarmbus.kit.model.objects import Service, get_spec_stack, get_stack_name
+from swarmbus.kit.model.objects_part import get_data_store_name
+from swarmbus.kit.model.ownership import OWNER_LABEL, get_owner_id
 from swarmbus.kit.model.port_protections import build_removal_error, list_enforced_ports, list_protections_lost_in_move
 from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.validation.planned_writes import check_planned_counts, name_rejected_object
 from swarmbus.kit.state.state import StoreState
@@ -140,6 +143,9 @@ class _Trial:
         elif planned.spec is None:
             self.commit(partial(remove_service, state, RemoveServiceRequest(service_id=old.id)))
         else:
-            update = replace(build_spec_update(old, planned.spec), drops_protections=drops_protections)
+            # A deployment changes a data store through its record, from which the leader derives such a spec.
+            is_derived = bool(get_owner_id(old.spec) and get_data_store_name(planned.spec.annotations))
+            spec = add_labels(planned.spec, {OWNER_LABEL: get_owner_id(old.spec)}) if is_derived else planned.spec
+            update = replace(build_spec_update(old, spec), drops_protections=drops_protections or is_derived)
             update = self._permissions.complete(update)
-            self.commit(partial(update_service, state, update, self._now, self._raft), update)
+            self.commit(partial(update_service, state, update, self._now, self._raft, is_derived=is_derived), update)
