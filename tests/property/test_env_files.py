@@ -43,3 +43,18 @@ def test_invalid_json_is_rejected_without_its_values(text: str) -> None:
     parse_literal_env_file(text, "f", {}, reading := ErrorCollector())
     assert reading.problems
     assert "hunter" not in str(reading.problems)
+
+
+@pytest.mark.parametrize("text", ["A=`hunter\ntwo`\n", "A=`hunter` # note\n", "A=`hunter\nB=two`"])
+def test_value_in_backticks_is_rejected_without_its_text(text: str) -> None:
+    parse_literal_env_file(text, "f", {}, reading := ErrorCollector())
+    assert "backticks" in str(reading.problems)
+    assert "hunter" not in str(reading.problems)
+
+
+def test_other_backticks_are_text() -> None:
+    assert parse("A=`a\nB=b`c`d\n") == {"A": "`a", "B": "b`c`d"}
+
+
+def test_control_characters_can_have_escapes_of_json() -> None:
+    assert parse('A="\\u0001\\u001b\\u007f"') == {"A": "\x01\x1b\x7f"}
