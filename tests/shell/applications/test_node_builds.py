@@ -210,6 +210,22 @@ def test_uploaded_node_modules_are_not_reinstalled(tmp_path: Path) -> None:
             "pnpm@10.1.0",
             "pnpm install",
         ),
+        ({"pnpm-lock.yaml": "lockfileVersion: '9.0'"} | package(engines={"pnpm": ">=10"}), "pnpm@>=10", "pnpm"),
+        ({"pnpm-lock.yaml": "lockfileVersion: '6.0'"} | package(engines={"pnpm": ">=7"}), "pnpm@8", "pnpm"),
+        ({"pnpm-lock.yaml": ""} | package(engines={"pnpm": "~9.1"}), "pnpm@~9.1", "pnpm"),
+        (package(devEngines={"packageManager": [{"name": "pnpm", "version": "^12"}]}), "pnpm@^12", "pnpm"),
+        (
+            {"pnpm-lock.yaml": "packageManagerDependencies:\n pnpm:\n  specifier: ^12\n  version: 12.3.0\n"}
+            | package(devEngines={"packageManager": {"name": "pnpm", "version": "^12"}}),
+            "pnpm@12.3.0",
+            "pnpm",
+        ),
+        (
+            {"yarn.lock": "__metadata:\n  version: 8\n"}
+            | package(devEngines={"packageManager": {"name": "yarn", "version": "^4"}}),
+            "@yarnpkg/cli-dist@4",
+            "yarn",
+        ),
     ],
 )
 def test_package_manager_matches_lock_file(tmp_path: Path, files: dict[str, str], wanted: str, install: str) -> None:

@@ -137,7 +137,7 @@ def read_node_package(directory: Path) -> NodePackage | None:
         dependencies=read_table("dependencies"),
         dev_dependencies=read_table("devDependencies"),
         engines=read_table("engines"),
-        package_manager=str(data.get("packageManager") or ""),
+        package_manager=str(data.get("packageManager") or _read_development_manager(data.get("devEngines"))),
         main=str(data.get("main") or ""),
         homepage=str(data.get("homepage") or ""),
         workspaces=tuple(map(str, workspaces)) if isinstance(workspaces, list) else (),
@@ -145,6 +145,15 @@ def read_node_package(directory: Path) -> NodePackage | None:
             directory, [*read_table("dependencies"), *read_table("devDependencies")]
         ),
     )
+
+
+def _read_development_manager(engines: object) -> str:
+    """Return the first entry of ``devEngines.packageManager`` in the form of ``packageManager``."""
+    match engines:
+        case {"packageManager": {"name": str()} as entry} | {"packageManager": [{"name": str()} as entry, *_]}:
+            return f"{entry['name']}@{entry.get('version', '')}"
+        case _:
+            return ""
 
 
 def _find_sveltekit_adapter(directory: Path, packages: Iterable[str]) -> str:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from swarmbus.features.applications.builders.node.version_ranges import parse_version, satisfies_range
 from swarmbus.features.applications.core.build_hints import format_env_hint
 from swarmbus.features.applications.detection.node import (
     LOCK_FILES,
@@ -34,6 +36,9 @@ _OUTDATED_LOCK: Final = re.compile(
 _HEADER_BYTES: Final = 4096
 _PNPM_VERSIONS: Final = {"5.3": "6", "5.4": "7", "6.0": "8", "6.1": "8"}
 """The major version of pnpm that writes each of the older lock file formats."""
+_LOCKED_PNPM: Final = re.compile(
+    r"packageManagerDependencies:.*?\s+pnpm:\s+specifier: [^\n]*\s+version: ([\d.]+)", re.DOTALL
+)
 _YARN_VERSIONS: Final = {"4": "2", "5": "3", "6": "3"}
 """The major version of Yarn that writes each of the older lock file formats since Yarn 2."""
 
@@ -65,8 +70,8 @@ def choose_package_manager(directory: Path, files: Container[str], package: Node
     if not re.fullmatch(r"[\w.*^~<>=| -]*", version):
         raise InvalidArgument.at(PACKAGE_JSON, f"has an invalid {name} version", version, "use a version such as 10.x")
     header = _read_header(directory / lock) if lock else ""
-    if name == "yarn":
-        return _describe_yarn(pinned, version, lock, header)
+    if name == "yarn":  # Its major version selects the package, and a range may not start with that.
+        return _describe_yarn(pinned if pinned[:1].isdigit() else "", version, lock, header)
     if name == "pnpm":
         return _describe_pnpm(version, lock, header, has_workspace_file=PNPM_WORKSPACE in files)
     if name == "bun":
@@ -129,10 +134,16 @@ def _describe_pnpm(version: str, lock: str, header: str, *, has_workspace_file: 
     # The lock file format doesn't distinguish pnpm 9 from 10. Default to 10 only if pnpm-workspace.yaml exists, because
     # pnpm 10 runs only the install scripts that this file approves.
     default = _PNPM_VERSIONS.get(lock_format[1] if lock_format else "", "10" if has_workspace_file else "9")
+    if locked := _LOCKED_PNPM.search(header):
+        default = locked[1]
+    with suppress(ValueError):  # The version is a tag, such as "latest", which the registry resolves.
+        # A range alone would select the newest major version, which may reject the lock file.
+        if satisfies_range(parse_version(f"{default}.999.999"), version):
+            version = default
     return PackageInstaller(
         name="pnpm",
         package="pnpm",
-        version=version if re.match(r"\d", version) else default,
+        version=version,
         lock=lock,
         install=f"pnpm install --prod=false{' --frozen-lockfile' if lock else ''}",
         # Don't remove development dependencies in a workspace, because pnpm doesn't prune workspace members correctly.

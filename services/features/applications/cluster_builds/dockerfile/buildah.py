@@ -30,7 +30,8 @@ from swarmbus.operations.packages.runtime_request import RuntimeRequest
 LOGIN_SECRET: Final = "docker-config"
 """The build secret that has registry logins, in the format of Docker's ``config.json``."""
 _SCRATCH: Final = Path(SCRATCH_DIR, "buildah")
-_MINOR_MIN: Final = 39
+_MINOR_MIN: Final = 41
+"""Earlier versions reject ``COPY --link``."""
 _ACCEPT: Final = {"": [{"type": "insecureAcceptAnything"}]}
 _POLICY: Final = {"default": [{"type": "reject"}], "transports": {"docker": _ACCEPT, "containers-storage": _ACCEPT}}
 """Accepts unsigned images from registries, as Docker does, and none from paths such as ``oci:/tmp/image``."""
