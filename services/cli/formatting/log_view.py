@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from datetime import UTC, datetime
 from operator import itemgetter
@@ -153,7 +154,9 @@ class LogSortBuffer:
         return tuple(line for _, line in popped)
 
 
-async def sort_by_time(batches: AsyncGenerator[LogBatch], *, tail: int, follow: bool) -> AsyncGenerator[LogBatch]:
+async def sort_by_time(
+    batches: AsyncGenerator[LogBatch], *, tail: int, follow: bool, until: float = math.inf
+) -> AsyncGenerator[LogBatch]:
     """Yield batches of lines in chronological order, along with the nodes whose logs are missing."""
     # With a tail of 0, nodes send only new lines, so the first batch of a followed log must not be trimmed.
     backlog = LogSortBuffer(-1 if follow and not tail else tail)
@@ -163,7 +166,7 @@ async def sort_by_time(batches: AsyncGenerator[LogBatch], *, tail: int, follow: 
         loop = asyncio.get_running_loop()
         deadline = loop.time() + BACKLOG_TIMEOUT_S
         while batch is not None:
-            lines = backlog.add(batch.lines)
+            lines = backlog.add(line for line in batch.lines if line.timestamp < until)
             if lines or batch.missing or batch.unsearched or batch.recording:
                 yield replace(batch, lines=lines)
             pending = owner.spawn("next", _next_log_batch(batches))

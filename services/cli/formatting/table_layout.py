@@ -18,7 +18,7 @@ _STATUS_HEADINGS = frozenset({"STATE", "OUTCOME", "BACKUPS", "LAST BACKUP", "RES
 """The columns that usually have a few words, but can have an error."""
 _COMMAND_HEADING = "RUNS"
 """A column whose long commands are cut without a note, as they are on a pipe."""
-_DETAIL_HEADINGS = ("CHANGES", "RUNS", "SOURCE", "PORTS", "BACKUPS", "STANDBYS", "BY")
+_DETAIL_HEADINGS = ("CHANGES", "RUNS", "SOURCE", "IMAGE", "PORTS", "BACKUPS", "STANDBYS", "BY")
 """The columns that can move below their rows, in the order in which they do."""
 _TEXT_WIDTH_MIN = 20
 """The least width of a status or command. A narrower message cell has only the number of its note."""

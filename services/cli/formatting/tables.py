@@ -11,7 +11,7 @@ from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_node_ready
-from swarmbus.kit.model.objects import Cluster, Node, Service, Task
+from swarmbus.kit.model.objects import Cluster, Node, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import get_argv
 from swarmbus.kit.model.states import Availability, PublishMode, Reachability, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by, format_node_state
@@ -28,7 +28,7 @@ RUNS_MAX = 44
 CLUSTER_HEADER = ("ID", "NAME", "CREATED")
 NODE_HEADER = ("ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER STATUS", "CERTIFICATE", "DRIVERS")
 SERVICE_HEADER = ("ID", "NAME", "MODE", "REPLICAS", "RUNS", "PORTS")
-TASK_HEADER = ("ID", "NAME", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS")
+TASK_HEADER = ("ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS")
 
 
 def truncate_id(object_id: str, *, no_trunc: bool) -> str:
@@ -159,6 +159,7 @@ def format_task_name(task: Task, service_name: str, nodes: Mapping[NodeId, str])
 
 def build_task_rows(
     tasks: Iterable[Task],
+    versions: Iterable[SpecVersion] = (),
     *,
     names: Mapping[ServiceId, str],
     nodes: Mapping[NodeId, str],
@@ -172,6 +173,11 @@ def build_task_rows(
 
     ``node_states`` holds the states of unreachable nodes. For their tasks, only the last reported state is known.
     """
+    images = {
+        (version.service_id, version.version): format_image_or_command(version.task, no_trunc=no_trunc)
+        for version in versions
+        if version.task.container.image
+    }
     rows: list[Row] = []
     above: tuple[str, int, str] | None = None
     for task in sort_tasks(tasks, names):
@@ -182,6 +188,7 @@ def build_task_rows(
             (
                 truncate_id(task.id, no_trunc=no_trunc),
                 rf" \_ {name}" if key == above else name,
+                images.get((task.service_id, task.spec_version), ""),
                 nodes.get(task.node_id, task.node_id) if task.node_id else "",
                 task.desired_state.name.capitalize(),
                 _format_task_state_cell(task, node_states, now),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import math
 from collections.abc import Iterable
 from contextlib import aclosing
 from typing import TYPE_CHECKING
@@ -29,7 +30,7 @@ from swarmbus.cli.framework.parser import (
 from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
-from swarmbus.kit.model.objects import Service, Task, get_allocated_ports
+from swarmbus.kit.model.objects import Service, SpecVersion, Task, get_allocated_ports
 from swarmbus.kit.model.states import TaskState
 
 if TYPE_CHECKING:
@@ -260,7 +261,7 @@ async def print_service_tasks(context: Context, services: Iterable[Service], fla
 
     services = tuple(services)
     found = await context.client.tasks.list_with_specs(Filters(service_ids=tuple(service.id for service in services)))
-    await print_tasks(context, services, found.tasks, flags)
+    await print_tasks(context, services, found.tasks, found.specs, flags)
     if flags.json or flags.quiet or flags.format:
         return
     for service in services:
@@ -274,7 +275,11 @@ async def print_service_tasks(context: Context, services: Iterable[Service], fla
 
 
 async def print_tasks(
-    context: Context, services: Iterable[Service], tasks: tuple[Task, ...], flags: argparse.Namespace
+    context: Context,
+    services: Iterable[Service],
+    tasks: tuple[Task, ...],
+    versions: Iterable[SpecVersion],
+    flags: argparse.Namespace,
 ) -> None:
     from swarmbus.operations.scaling import find_canary_task_ids  # noqa: PLC0415 - slow to import
 
@@ -292,7 +297,14 @@ async def print_tasks(
     now = context.clock.wall()
     canaries = () if flags.format or flags.json or flags.quiet else await find_canary_task_ids(context.client, services)
     rows = tables.build_task_rows(
-        ordered, names=names, nodes=nodes, now=now, no_trunc=flags.no_trunc, node_states=node_states, canaries=canaries
+        ordered,
+        versions,
+        names=names,
+        nodes=nodes,
+        now=now,
+        no_trunc=flags.no_trunc,
+        node_states=node_states,
+        canaries=canaries,
     )
     show_list(context, flags, ordered, tables.TASK_HEADER, rows)
 
@@ -313,12 +325,12 @@ async def _inspect_service(context: Context, flags: argparse.Namespace) -> None:
     service = await context.client.services.get(flags.service)
     if not print_object_details(context, flags, service, lambda: format_service_details(service)):
         return
-    tasks = await context.list_service_tasks(service)
-    listed = tuple(task for task in tasks if flags.all or task.status.state <= TaskState.RUNNING)
+    found = await context.client.tasks.list_with_specs(Filters(service_ids=(service.id,)))
+    listed = tuple(task for task in found.tasks if flags.all or task.status.state <= TaskState.RUNNING)
     if listed:
         context.output.print_line()
         flags.quiet, flags.filter = False, []
-        await print_tasks(context, [service], listed, flags)
+        await print_tasks(context, [service], listed, found.specs, flags)
 
 
 @declare_command(
@@ -379,6 +391,7 @@ def _add_logs_arguments(parser: CommandParser) -> None:
         help="show only lines newer than a duration such as 10m, or a time such as 2026-01-31T12:00 (local "
         "time unless you specify a time zone)",
     )
+    parser.add_argument("--until", metavar="WHEN", help="show only lines older than a duration or a time, like --since")
     parser.add_argument(
         "--grep",
         metavar="PATTERN",
@@ -410,9 +423,13 @@ async def show_service_logs(context: Context, flags: argparse.Namespace) -> Comm
     if flags.json and flags.raw:
         raise UsageError("--json cannot be combined with --raw", "use only one of them")
     tail = -1 if flags.tail == "all" else parsing.parse_int(flags.tail, "--tail")
-    since = 0.0
-    if flags.since is not None:
-        since = parsing.moment(flags.since, "--since", now=context.clock.wall())
+    now = context.clock.wall()
+    since = 0.0 if flags.since is None else parsing.moment(flags.since, "--since", now=now)
+    until = math.inf if flags.until is None else parsing.moment(flags.until, "--until", now=now)
+    if flags.until is not None and flags.follow:
+        raise UsageError("--until cannot be combined with --follow", "use only one of them")
+    if until <= since:
+        raise UsageError("--until must be later than --since", "for yesterday, use --since 48h --until 24h")
     services: list[str] = []
     tasks: list[str] = []
     for ref in flags.refs:
@@ -436,7 +453,7 @@ async def show_service_logs(context: Context, flags: argparse.Namespace) -> Comm
         tasks=tasks,
         nodes=nodes,
         follow=flags.follow,
-        tail=tail,
+        tail=tail if flags.until is None else -1,  # Nodes count from the end of a log.
         since=since,
         grep=flags.grep or "",
         include_removed=not flags.requests,
@@ -446,7 +463,7 @@ async def show_service_logs(context: Context, flags: argparse.Namespace) -> Comm
     async with (
         context.until_output_closed(),
         aclosing(batches),
-        aclosing(sort_by_time(batches, tail=tail, follow=flags.follow)) as ordered,
+        aclosing(sort_by_time(batches, tail=tail, follow=flags.follow, until=until)) as ordered,
     ):
         async for batch in ordered:
             view.show(batch)

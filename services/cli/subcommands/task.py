@@ -28,13 +28,14 @@ from swarmbus.kit.model.states import TaskState
     aliases=("list",),
 )
 async def _list_tasks(context: Context, flags: argparse.Namespace) -> None:
+    found = await context.client.tasks.list_with_specs()
     tasks = [
         task
-        for task in await context.client.tasks.list()
+        for task in found.tasks
         if flags.all or (task.status.state <= TaskState.RUNNING and task.desired_state <= TaskState.RUNNING)
     ]
     services = () if flags.no_resolve and not flags.filter else await context.client.services.list(stale=True)
-    await print_tasks(context, services, tuple(tasks), flags)
+    await print_tasks(context, services, tuple(tasks), found.specs, flags)
 
 
 @declare_command(

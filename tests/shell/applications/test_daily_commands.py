@@ -139,6 +139,7 @@ def test_logs_select_own_processes_unless_service_has_same_name(swarmctl: Swarmc
         return [server.state.services[each].name for each in server.log_requests[-1].selector.service_ids]
 
     assert (select(""), select("blog shop_db")) == (["shop_web"], ["shop_db", "blog_web"])
+    assert (select("web"), select("-a blog web"), select("shop_db")) == (["shop_web"], ["blog_web"], ["shop_db"])
     swarmctl("service create -d --no-resolve-image --name blog web:1")
     assert (select("blog"), select("-a blog")) == (["blog"], ["blog_web"])
 

@@ -57,3 +57,20 @@ def test_logs_follow_with_tail_of_zero_prints_first_new_line(served: ControlServ
     capsys.readouterr()
     assert main(["logs", "--raw", "--follow", "--tail", "0", "web"]) == 0
     assert capsys.readouterr().out == "new\n"
+
+
+def test_logs_tail_counts_back_from_until(served: ControlServer, capsys: Text) -> None:
+    serve_lines(served, "a", "b", "c", "d")
+    capsys.readouterr()
+    assert main(["logs", "--raw", "--until", "1970-01-01T00:00:03Z", "--tail", "2", "web"]) == 0
+    assert (capsys.readouterr().out, served.log_requests[-1].options.tail) == ("b\nc\n", -1)
+    assert main(["logs", "--until", "1h", "--follow", "web"]) == CommandExitCode.USAGE
+    assert main(["logs", "--since", "1h", "--until", "2h", "web"]) == CommandExitCode.USAGE
+
+
+def test_task_lists_show_image(served: ControlServer, capsys: Text) -> None:
+    assert main(["service", "create", "--name", "web", "-d", "--no-resolve-image", "web:1"]) == 0
+    for command in (["service", "ps", "web"], ["task", "ls", "--all"]):
+        capsys.readouterr()
+        assert main([*command, "--format", "{{.Image}}"]) == 0
+        assert capsys.readouterr().out.split() == ["web:1"]

@@ -175,7 +175,7 @@ BUILT = "swarmbus.internal/apps/notes/source:20240131-120000-0123456789ab"
         (SERVICE_HEADER, (ID[:12], "notes_release", "replicated-job", "0/1 (1/1 completed)", BUILT, "*:8000->80/tcp")),
         (
             TASK_HEADER,
-            (ID[:12], "notes_db-archiver.1", "server-1", "Running", "Running 12m ago", "", "20001->5432/tcp"),
+            (ID[:12], "notes_db-archiver.1", BUILT, "server-1", "Running", "Running 12m ago", "", "20001->5432/tcp"),
         ),
         (
             (*history.HEADER, "CHANGES"),

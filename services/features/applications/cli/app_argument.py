@@ -53,7 +53,8 @@ async def extract_apps(
 ) -> dict[str, list[Service]]:
     """Remove the applications from ``flags.refs``, and return their processes and those of ``--app``.
 
-    A service takes precedence over an application with the same name.
+    A service takes precedence over an application with the same name. Any other name can be that of a process of
+    ``--app`` or of the directory's application, and then selects only that process.
     """
     candidates = [each for each in flags.refs if not await _is_service(context, each)]
     uses_directory = has_default and not flags.refs and flags.app is None
@@ -64,11 +65,21 @@ async def extract_apps(
     apps = await app_lookup.list_processes_by_app(context)
     found = {name: apps[name] for name in candidates if name in apps}
     flags.refs = [each for each in flags.refs if each not in found]
-    if flags.app is not None:
-        found[flags.app] = await app_lookup.fetch_app_processes(context, flags.app)
-    elif uses_directory and (name := await app_lookup.find_directory_app(context, is_read_only=True)) in apps:
-        found[name] = apps[name]
+    short_names = {ref for ref in candidates if any(_find_process(app, apps[app], ref) for app in apps)} - found.keys()
+    if (name := flags.app) is not None:
+        await app_lookup.fetch_app_processes(context, name)
+    elif uses_directory or short_names:
+        name = await app_lookup.find_directory_app(context, is_read_only=True)
+    if name in apps:
+        selected = {ref: process.id for ref in short_names if (process := _find_process(name, apps[name], ref))}
+        flags.refs = [selected.get(ref, ref) for ref in flags.refs]
+        if not selected and (uses_directory or flags.app is not None):
+            found[name] = apps[name]
     return found
+
+
+def _find_process(app: str, processes: list[Service], name: str) -> Service | None:
+    return next((process for process in processes if process.name == f"{app}_{name}"), None)
 
 
 async def _is_service(context: Context, ref: str) -> bool:
