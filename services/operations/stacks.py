@@ -12,6 +12,7 @@ from swarmbus.client.client import Client
 from swarmbus.kit.errors import InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Config, Secret, Service, get_stack_name
+from swarmbus.kit.model.ownership import get_owner_id
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
@@ -38,7 +39,9 @@ async def list_stack_services(
     return tuple(
         each
         for each in services
-        if (with_one_off or not is_one_off(each.spec)) and (with_retained or not is_retained(each.spec.annotations))
+        if with_one_off or not is_one_off(each.spec)
+        # A partly removed database has lost its label, but only its own removal knows its volumes.
+        if with_retained or not (is_retained(each.spec.annotations) or get_owner_id(each.spec))
     )
 
 

@@ -10,6 +10,7 @@ _JOIN_HINT = "to add a host to the cluster, run `swarmctl node add USER@HOST`"
 NOUNS = {
     "addons": "`swarmctl deploy --setup` creates the databases that an application needs, and `swarmctl db ls` lists them",
     "apps": "try `swarmctl app ls` or `swarmctl app info`",
+    "apps:destroy": "try `swarmctl app rm`",
     "config": _ENV_HINT,
     "domains": "try `swarmctl app domain add HOST` or `swarmctl app domain ls`",
     "maintenance": "try `swarmctl app maintenance on`",

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.stack.stack import _remove_stack
+from swarmbus.cli.stack.removal import remove_stack
 from swarmbus.client.services import Services
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError, Unavailable
@@ -87,7 +87,7 @@ def test_stack_rm_during_rollback_of_rename_leaves_no_service(
         monkeypatch.setattr(Services, method, fail_once)
         await blog.crash("new")
         await eventually(lambda: not failures)
-        assert not await _remove_stack(Context(blog.client, CommandOutput(StringIO(), StringIO())), "blog")
+        assert not await remove_stack(Context(blog.client, CommandOutput(StringIO(), StringIO())), "blog")
         with pytest.raises(SwarmError):
             await deploying
         assert blog.images() == {}
@@ -98,7 +98,7 @@ def test_stack_rm_during_rollback_of_rename_leaves_no_service(
 def test_stack_rm_ends_watched_release(run: Any) -> None:
     async def test(blog: Blog) -> None:
         deploying = await blog.start_watched_release(render(web="v1"))
-        assert not await _remove_stack(Context(blog.client, CommandOutput(StringIO(), StringIO())), "blog")
+        assert not await remove_stack(Context(blog.client, CommandOutput(StringIO(), StringIO())), "blog")
         with pytest.raises(SwarmError, match="removed"):
             await deploying
 

@@ -358,23 +358,11 @@ async def _test_restore(context: Context, flags: argparse.Namespace) -> None:
     aliases=("remove",),
 )
 async def _remove_database(context: Context, flags: argparse.Namespace) -> None:
-    name, typed = flags.name, flags.confirm
+    name = flags.name
     await check_idle(context, name)
     if not await removal.list_leftovers(context, name) or await lifecycle.find_service(context.client, name):
         await removal.check_removal(context, await lifecycle.get_database(context, name), force=flags.force)
-    if typed is None:
-        if not sys.stdin.isatty():
-            reason = "is required, because there is no terminal to confirm on"
-            raise InvalidArgument.at(
-                "--confirm", reason, hint=f"to delete the data and its backups, add --confirm {name}"
-            )
-        context.output.err.write(
-            f"This permanently deletes the data of {name}, and its archive. Type its name to confirm: "
-        )
-        context.output.err.flush()
-        typed = sys.stdin.readline().strip()
-    if typed != name:
-        raise InvalidArgument.at("confirmation", f"must be {name}, so nothing was removed", typed)
+    context.confirm_name(name, flags.confirm, f"This permanently deletes the data of {name}, and its archive. ")
     await removal.remove_database(context, name, force=flags.force)
     context.output.print_line(name)
 

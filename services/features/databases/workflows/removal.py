@@ -33,7 +33,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Network, Secret
 from swarmbus.kit.model.status.volume_availability import get_node_display_name
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.polling import Poll, retry
@@ -215,10 +215,11 @@ async def remove_downloads(context: Context, name: str) -> None:
             await remove_download(context, volume)
 
 
-async def remove_volume(context: Context, name: str) -> None:
+async def remove_volume(context: Context, name: str, engine: str = "") -> None:
     """Delete every copy of a volume that no task uses. A copy on a node that is down is abandoned, with a warning."""
     await remove_volume_readers(context, name)
-    key = VolumeKey(engine="", name=name)
+    key = VolumeKey(engine=engine, name=name)
+    reference = get_volume_reference_names(key)[1]
     nodes = await context.fetch_nodes_by_id()
     ready = {each.id for each in nodes.values() if is_node_ready(each)}
     # Removing the record of an unreported volume would leave its files on the node.
@@ -228,7 +229,7 @@ async def remove_volume(context: Context, name: str) -> None:
     for entry in await list_volume_copies(context, key):
         node_id = entry.volume.node_id
         is_abandoned = node_id not in ready or entry.volume.missing
-        await _retry(context, partial(context.client.volumes.remove_local, f"node/{name}", node_id, force=is_abandoned))
+        await _retry(context, partial(context.client.volumes.remove_local, reference, node_id, force=is_abandoned))
         if node_id not in ready:
             node = get_node_display_name(node_id, nodes)
             report_warning(

@@ -100,7 +100,7 @@ async def finish_removal(
     stored = await fetch_app(context.client, app)
     has_data = partial(_has_data, context, app, services, stored)
     if may_have_data and (
-        has_retained or await has_data() or not await _wait_for_exits(context, services) or await has_data()
+        has_retained or await has_data() or not await wait_for_exits(context, services) or await has_data()
     ):
         await _retain_variables(context, app, services)
     elif stored.entries:
@@ -108,7 +108,7 @@ async def finish_removal(
         await update_app(context.client, app, lambda old: AppChange(remove=tuple(old.entries.values())))
 
 
-async def _wait_for_exits(context: Context, services: Sequence[Service]) -> bool:
+async def wait_for_exits(context: Context, services: Sequence[Service]) -> bool:
     """Return whether the tasks with an application directory have exited. A node reports their data before that."""
     writers = Filters(service_ids=tuple(service.id for service in services if get_app_directory(service.spec.task)))
     async for _ in Poll(context.clock, _EXIT_TIMEOUT_S, _EXIT_POLL_S):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.features.applications.cli.app import allow_dockerfile, domain, info, processes, promote, share
+from swarmbus.features.applications.cli.app import allow_dockerfile, domain, info, processes, promote, remove, share
 
 COMMANDS = (
     *info.COMMANDS,
@@ -11,4 +11,5 @@ COMMANDS = (
     *promote.COMMANDS,
     *share.COMMANDS,
     *allow_dockerfile.COMMANDS,
+    *remove.COMMANDS,
 )

@@ -1,0 +1,180 @@
+"""Finds what belongs to an application, and deletes its data. Used by ``swarmctl app rm``.
+
+Invariants:
+
+- Only a database of the application's stack, or a volume with its prefix, is deleted, and only if nothing else uses it.
+- No backup is deleted.
+- The plan follows from what is left, so an interrupted removal can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
+from swarmbus.features.databases.core.history import get_backed_up_volume
+from swarmbus.features.databases.records import Database
+from swarmbus.features.databases.workflows import removal
+from swarmbus.features.databases.workflows.attached import fetch_requests, list_attached
+from swarmbus.features.databases.workflows.lifecycle import list_databases
+from swarmbus.features.databases.workflows.operations import check_idle
+from swarmbus.features.volume_backups.core.status import latest_backup_time
+from swarmbus.features.volume_backups.policies import StoredPolicy
+from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION
+from swarmbus.features.volume_backups.workflows.policies import fetch_policies, find_policy
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.model.apps.app import App, AppChange
+from swarmbus.kit.model.attachments import list_attachments
+from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
+from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.security.certificates import ORDERED_FROM
+from swarmbus.kit.model.status.remedy import swarmctl
+from swarmbus.kit.model.storage.local_volumes import (
+    VolumeKey,
+    can_mount_volume,
+    get_volume_key,
+    get_volume_reference_names,
+)
+from swarmbus.kit.model.syntax.time_format import format_time_ago
+from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_app, update_app
+from swarmbus.operations.context import Context
+from swarmbus.operations.local_volumes import list_local_volumes
+from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.system_services import remove_service_if_exists
+from swarmbus.releases.workflows.deploying.retained_variables import wait_for_exits
+
+
+class RemovalPlan(NamedTuple):
+    app: str
+    services: Sequence[Service]
+    """Without those of databases."""
+    record: App
+    databases: Sequence[Database]
+    volumes: Sequence[VolumeKey]
+    kept: Sequence[str]
+    """The databases and volumes that the application uses, but doesn't own."""
+    policies: Sequence[StoredPolicy]
+
+
+async def plan_removal(context: Context, app: str) -> RemovalPlan:
+    """Return what to delete. Raises NotFound, or the error that would stop the removal halfway. Changes nothing."""
+    services, record = await list_stack_services(context, app) if app else (), await fetch_app(context.client, app)
+    databases = [database for database in await list_databases(context) if app and database.stack == app]
+    volumes, shared = await _list_volumes(context, app, services)
+    if services or not (databases or volumes or record.entries):
+        await fetch_app_processes(context, app)
+    if await context.is_operator():
+        admin_only = await fetch_admin_only(context, [service.spec for service in services])
+        if any(admin_only.describe(service.spec, is_current=True) for service in services):
+            raise PermissionDenied(f"only admins can change {app}: ask an admin")
+    for database in databases:
+        await _check_database(context, app, database)
+    attached = {attachment.name for service in services for attachment in list_attachments(service.spec)}
+    kept = [f"database {name}" for name in sorted(attached - {database.name for database in databases})]
+    kept += (f"volume {key.name}" for key in shared)
+    plan = RemovalPlan(app, services, record, databases, volumes, kept, await fetch_policies(context))
+    if _list_own_policies(plan) and not await context.is_admin():
+        raise PermissionDenied(f"only admins can remove the backup jobs of {app}: ask an admin")
+    return plan
+
+
+async def _check_database(context: Context, app: str, database: Database) -> None:
+    await check_idle(context, database.name)
+    others = [service for service in await context.client.services.list() if get_stack_name(service) != app]
+    requests = {stack: own for stack, own in (await fetch_requests(context)).items() if stack != app}
+    if users := list_attached(database, others, requests):
+        raise FailedPrecondition(
+            f"cannot remove {app}: its database {database.name} is attached to {', '.join(users)}",
+            hint=f"run `swarmctl db detach {database.name} APP` first",
+        )
+    await removal.check_removal(context, database, force=True)
+
+
+async def _list_volumes(
+    context: Context, app: str, services: Sequence[Service]
+) -> tuple[list[VolumeKey], list[VolumeKey]]:
+    """Return an application's own volumes, and the others that it mounts."""
+    own_ids = {service.id for service in await list_stack_services(context, app, with_one_off=True)}
+    others = [
+        service.spec.task
+        for service in await context.client.services.list()
+        if service.id not in own_ids and service.spec.task.copies is None
+    ]
+    own, shared = [], []
+    for key in sorted({get_volume_key(volume.held) for volume in await list_local_volumes(context.client)}):
+        is_mounted = any(can_mount_volume(service.spec.task, key) for service in services)
+        # An unused volume shop_eu_files can be that of a removed application shop_eu.
+        is_named = key.name.startswith(f"{app}_") if is_mounted else key.name.rpartition("_")[0] == app != ""
+        if is_named and not any(can_mount_volume(task, key) for task in others):
+            own.append(key)
+        elif is_mounted:
+            shared.append(key)
+    return own, shared
+
+
+def _list_own_policies(plan: RemovalPlan) -> list[StoredPolicy]:
+    return [stored for key in plan.volumes if (stored := find_policy(plan.policies, key))]
+
+
+def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
+    """Yield a line for each thing that is deleted, with the way to get it back, and one for those that stay."""
+    app = plan.app
+    if plan.services:
+        yield f"processes: {', '.join(service.name.removeprefix(f'{app}_') for service in plan.services)}"
+    if plan.record.hosts:
+        yield f"domains: {', '.join(plan.record.hosts)}"
+    if plan.record.variables:
+        yield f"variables: to keep a copy, first save the output of {swarmctl('env ls --app', app)}"
+    for database in plan.databases:
+        restore: tuple[str, ...] = ("db restore", database.name, "--as", database.name, "--stack", app)
+        key = VolumeKey(engine="", name=get_backed_up_volume(database))
+        yield f"database {database.name}: {_describe_backup(plan, key, restore, '--backup-secret', now)}"
+    for key in plan.volumes:
+        restore = ("volume restore", get_volume_reference_names(key)[1], "--as", key.name)
+        yield f"files in {key.name}: {_describe_backup(plan, key, restore, '--secret', now)}"
+    if plan.kept:
+        yield f"not deleted, because they don't belong to {app} alone: {', '.join(plan.kept)}"
+
+
+def _describe_backup(plan: RemovalPlan, key: VolumeKey, restore: Sequence[str], secret_flag: str, now: float) -> str:
+    copies = [stored for stored in plan.policies if stored.policy.volume == key and latest_backup_time(stored.job)]
+    if not copies:
+        return "no backup was found, so this data is lost for good"
+    newest = max(copies, key=lambda stored: latest_backup_time(stored.job))
+    source = ["--from", CLUSTER_DESTINATION if newest.policy.is_cluster else newest.policy.to]
+    for variable, secret in newest.policy.secrets.items():
+        source += (secret_flag, f"{variable}={secret}")
+    age = format_time_ago(latest_backup_time(newest.job), now)
+    return f"last backed up {age}; to get that back, run {swarmctl(*restore, *source)}"
+
+
+async def remove_data(context: Context, plan: RemovalPlan) -> None:
+    """Delete the databases, the volumes, and the settings of an application whose services are removed."""
+    note = context.output.print_to_stderr
+    if not await wait_for_exits(context, plan.services):
+        raise FailedPrecondition(f"a process of {plan.app} has not stopped, and its data remains: try again")
+    for database in plan.databases:
+        if not database.is_preview:  # The leader deletes that with its preview.
+            note(f"deleting database {database.name}")
+            await _check_database(context, plan.app, database)
+            await removal.remove_database(context, database.name, force=True)
+    for stored in _list_own_policies(plan):
+        await remove_service_if_exists(context.client, stored.job)
+    # A process can write its first file as it stops.
+    for key in (await _list_volumes(context, plan.app, plan.services))[0]:
+        note(f"deleting the files in {key.name}")
+        await removal.remove_volume(context, key.name, key.engine)
+    await _remove_certificates(context, (name for x in plan.services for name in get_acme_hosts_by_secret(x.spec)))
+    if (await fetch_app(context.client, plan.app)).entries:
+        await update_app(context.client, plan.app, lambda old: AppChange(remove=tuple(old.entries.values())))
+
+
+async def _remove_certificates(context: Context, names: Iterable[str]) -> None:
+    for name in dict.fromkeys(names):
+        # The leader rejects the removal of a certificate that another service uses.
+        with suppress(NotFound, PermissionDenied, FailedPrecondition, InvalidArgument):
+            if ORDERED_FROM in (secret := await context.client.secrets.get(name)).spec.annotations.labels:
+                await context.client.secrets.remove(secret.id)

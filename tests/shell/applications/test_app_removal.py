@@ -1,0 +1,128 @@
+"""``swarmctl app rm`` deletes what belongs to an application, and nothing else, in virtual time."""
+
+from __future__ import annotations
+
+import shlex
+from io import StringIO
+
+import pytest
+from msgspec.structs import replace
+
+from swarmbus.cli.formatting.output import CommandOutput
+from swarmbus.cli.framework import command_context
+from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.features.applications.cli.app.remove import COMMANDS
+from swarmbus.features.databases.workflows import removal
+from swarmbus.features.databases.workflows.attachments import attach_database
+from swarmbus.features.volume_backups.spec.options import BackupOptions
+from swarmbus.features.volume_backups.workflows.policies import apply_volume_options
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from swarmbus.kit.model.apps.app import AppChange
+from swarmbus.kit.model.objects import JobStatus, SavedVolume
+from swarmbus.kit.model.spec_edits import add_labels, replace_container, replace_task
+from swarmbus.kit.model.specs import Mount
+from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.operations.apps import fetch_app, store_app_change
+from tests.shell.databases.test_database_guards import ADMIN, OPERATOR, SHOP, build_cluster, define
+from tests.shell.databases.test_database_operations import Cluster
+from tests.shell.databases.test_database_operations import replace_programs as replace_programs
+from tests.support.components.user_requests import build_spec
+
+
+def create_process(cluster: Cluster, name: str, *volumes: str) -> None:
+    mounts = tuple(Mount(type=MountType.VOLUME, source=each, target=f"/{each}") for each in volumes)
+    spec = replace_container(build_spec(name), image="", command=("run",), mounts=mounts)
+    cluster.create_service(add_labels(replace_task(spec, driver="process"), {"swarmbus.program": "laptop:/src"}))
+    cluster.advance_time(30)
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    cluster = build_cluster(SHOP, define("shop_db-old"), define("prod"))
+    create_process(cluster, "shop_web", "shop_files", "shop_shared", "external")
+    create_process(cluster, "blog_web", "shop_shared", "blog_files")
+    create_process(cluster, "gone_web", "shop_eu_files", "shop_unused")
+    cluster.run(
+        lambda context: context.client.services.remove("gone_web"),
+        lambda context: store_app_change(context.client, "shop", AppChange.of_variables({"KEY": "value"})),
+    )
+    return cluster
+
+
+def remove(cluster: Cluster, arguments: str = "shop --confirm shop", caller=ADMIN) -> str:
+    async def run_command(context) -> str:
+        (command,), parser, messages = COMMANDS, CommandParser("rm", ""), StringIO()
+        command.arguments(parser)
+        own = command_context.Context(context.client, CommandOutput(messages, messages), context.clock)
+        assert not await command.run(own, parser.read(shlex.split(arguments)))
+        return messages.getvalue()
+
+    return cluster.run(run_command, caller=caller)
+
+
+def list_objects(cluster: Cluster) -> set[str]:
+    state = cluster.state
+    objects = (*state.services.values(), *state.secrets.values(), *state.networks.values())
+    return {each.name for each in objects} | cluster.volumes
+
+
+def assert_only_shop_is_gone(cluster: Cluster, before: set[str]) -> None:
+    others = {name for name in before if not name.startswith("shop_")}
+    assert list_objects(cluster) == others | {"shop_shared", "shop_eu_files"}
+    assert not cluster.run(lambda context: fetch_app(context.client, "shop")).entries
+
+
+def test_one_command_deletes_only_what_application_owns(cluster: Cluster) -> None:
+    before, printed = list_objects(cluster), remove(cluster)
+    assert_only_shop_is_gone(cluster, before)
+    assert "database shop_db-old: no backup was found" in printed
+    assert "alone: volume external, volume shop_shared" in printed
+    assert "stack" not in printed
+    with pytest.raises(NotFound):
+        remove(cluster)
+
+
+def test_interrupted_removal_is_finished_by_same_command(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = list_objects(cluster)
+    with monkeypatch.context() as patched, pytest.raises(TypeError):  # noqa: PT012 - the patch causes the error
+        patched.setattr(removal, "remove_volume", None)
+        remove(cluster)
+    assert cluster.state.find_service_by_name("shop_web") is None
+    assert cluster.run(lambda context: fetch_app(context.client, "shop")).entries
+    remove(cluster)
+    assert_only_shop_is_gone(cluster, before)
+
+
+def test_backup_is_named_and_its_job_is_removed(cluster: Cluster) -> None:
+    key, options = VolumeKey(engine="", name="shop_files"), BackupOptions(to="s3://host/bucket", cron="@daily")
+    job = cluster.run(lambda context: apply_volume_options(context, key, options)).job
+    status = JobStatus(saved=(SavedVolume(id="a", at=cluster.now),))
+    cluster.write(build_update_op(replace(cluster.state.services[job.id], job_status=status)))
+    assert "`swarmctl volume restore node/shop_files --as shop_files --from s3://host/bucket`" in remove(cluster)
+    assert job.id not in cluster.state.services
+
+
+@pytest.mark.parametrize(
+    ("arguments", "caller", "error"),
+    [
+        ("shop", ADMIN, InvalidArgument),
+        ("shop --confirm blog", ADMIN, InvalidArgument),
+        ("'' --confirm ''", ADMIN, NotFound),
+        ("shop --confirm shop", OPERATOR, PermissionDenied),
+    ],
+)
+def test_rejected_removal_changes_nothing(cluster: Cluster, arguments: str, caller, error: type[Exception]) -> None:
+    before = list_objects(cluster)
+    with pytest.raises(error):
+        remove(cluster, arguments, caller)
+    assert list_objects(cluster) == before
+
+
+def test_database_of_other_application_prevents_removal(cluster: Cluster) -> None:
+    cluster.run(lambda context: attach_database(context, "shop_db", "blog_web"))
+    before = list_objects(cluster)
+    with pytest.raises(FailedPrecondition, match="attached to blog_web"):
+        remove(cluster)
+    assert list_objects(cluster) == before
