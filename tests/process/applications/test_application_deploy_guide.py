@@ -196,17 +196,12 @@ def test_heroku_guide_moves_variables_database_domain_and_job(reader: Reader) ->
     for step in steps:
         reader.follow(step)
 
-    before, job, after = re.split(r"(?s)```yaml\n(.*?)```", scheduling)
-    reader.follow(before)
-    stack = reader.home / "clone/stack.yaml"
-    job = job.replace("clearsessions", "dumpdata posts")
-    stack.write_text(stack.read_text().replace("services:\n", f"services:\n{job}"))
-    reader.follow(after)
+    reader.follow(scheduling.replace("clearsessions", "dumpdata posts"))
     assert "Second" in reader.run("swarmctl service update --force shop_cleanup && swarmctl logs shop_cleanup")
 
     assert f"v1 {CONFIG_VARS['GREETING']} posts=3" in reader.run("curl -sS -d Third https://shop.example.org")
     assert CONFIG_VARS["SECRET_KEY"] in reader.run("swarmctl run printenv SECRET_KEY")
     assert "First" in reader.run("swarmctl db connect shop_db -c \"select * from posts_post where text = 'FIRST'\"")
-    for cell in re.findall(r"\| (`[^|]+`) \|\n", after)[1:]:
+    for cell in re.findall(r"\| (`[^|]+`) \|\n", scheduling)[1:]:
         for command in re.findall("`(.+?)`", cell):
             reader.run(f"swarmctl {command.removesuffix(' -f')}")

@@ -118,7 +118,28 @@ def test_deployed_application_ignores_blueprint_until_it_adopts_it(tmp_path: Pat
 def test_procfile_takes_precedence_over_blueprint(tmp_path: Path) -> None:
     file, output = load(tmp_path, {"render.yaml": BLUEPRINT, "Procfile": "web: own\nbuild: own"})
     assert (list_lines(file), file.builds["shop_web"].command) == ({"web": "own", "release": "./migrate"}, "")
-    assert "`clean: clean`" in output
+    assert "`clean: 0 3 * * * clean`" in output
+
+
+@pytest.mark.parametrize("schedule", ["30 2 * * *", "*/5 * * * mon-fri", "@daily"])
+def test_procfile_line_with_schedule_is_scheduled_job(
+    tmp_path: Path, schedule: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file, _ = load(tmp_path, {"Procfile": f"web: 7z x\nclean: {schedule}  rm -f *.tmp"}, creates=True)
+    assert list_lines(file) == {"web": "7z x", "clean": "rm -f *.tmp"}
+    assert main(["app", "info", "shop"]) == 0
+    assert f"clean at {schedule} UTC; no run yet" in capsys.readouterr().out
+    with pytest.raises(InvalidArgument, match="command"):
+        load(tmp_path, {"stack.yaml": "services: {clean: {x-driver: process, build: .}}"})
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["a: 30 2 * * run x", "a: 61 2 * * * run", "a: @daily", "a: @often run", "web: @daily a", "a: 0 0 2 * * * b"],
+)
+def test_invalid_schedule_is_rejected_with_its_line(tmp_path: Path, line: str) -> None:
+    with pytest.raises(InvalidArgument, match="Procfile:2"):
+        load(tmp_path, {"Procfile": f"worker: run\n{line}"})
 
 
 def test_printed_stack_file_is_equivalent_to_blueprint(

@@ -20,6 +20,7 @@ from swarmbus.kit.model.networking.port_policies import format_access_options
 from swarmbus.kit.model.previous_release.linked_paths import split_links
 from swarmbus.kit.model.published_addresses import HTTP_PORTS
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
+from swarmbus.kit.model.syntax.cron import parse_cron
 from swarmbus.kit.model.workloads.app_domains import without_domains
 from swarmbus.kit.model.workloads.app_variables import RELEASE, escape_template
 from swarmbus.spec.stack.scaling import render_scaling_keys
@@ -51,6 +52,8 @@ _EXAMPLES: Final = """\
 _SHUTDOWN_PERIOD: Final = "30s"
 """Heroku's limit, on which programs rely: Sidekiq returns unfinished jobs to their queue only after 25 seconds."""
 _LINE: Final = re.compile(r"([A-Za-z0-9_-]+)\s*:\s*(\S.*)")
+_SCHEDULED: Final = re.compile(r"(@[a-z]+|[\d*][\d*,/-]*\s+[\d*]\S*(?:\s+\S+){0,3})(?:\s+(.*))?")
+"""Matches a command that starts with a schedule, as in a crontab. No program has such a name."""
 _SHELL: Final = ("sh", "-c", 'exec "$(command -v bash || echo sh)" -c "$1"', "sh")
 """Runs the next argument with bash, as Heroku does, or with sh on a node that has no bash."""
 _LOAD_PROFILE: Final = 'for script in .profile.d/*.sh .profile; do [ ! -f "$script" ] || . "./$script"; done'
@@ -87,6 +90,9 @@ def read_procfile(text: str) -> dict[str, str]:
             )
         elif found[1] in processes:
             problems.append(Problem(path=f"{PROCFILE}:{number}", reason="is a duplicate", value=found[1]))
+        elif reason := _find_schedule_problem(found[1], found[2]):
+            hint = "for example, cleanup: 30 2 * * * python cleanup.py"
+            problems.append(Problem(path=f"{PROCFILE}:{number}", reason=reason, value=found[2], hint=hint))
         else:
             processes[found[1]] = found[2]
     if not processes and not problems:
@@ -96,6 +102,24 @@ def read_procfile(text: str) -> dict[str, str]:
     if problems:
         raise InvalidArgument.of(tuple(problems))
     return processes
+
+
+def _find_schedule_problem(name: str, line: str) -> str:
+    if (found := _SCHEDULED.fullmatch(line)) is None:
+        return ""
+    try:
+        parse_cron(found[1])
+    except ValueError as error:
+        return f"has an invalid schedule: {error}"
+    if name in {WEB, RELEASE, BUILD, PACKAGES}:
+        return f"cannot have a schedule, because its name is {name}"
+    return "" if found[2] and not re.match(r"[\d*,/-]+\s", found[2]) else "must have five fields, and then a command"
+
+
+def read_scheduled_processes(directory: Path) -> dict[str, DeclaredProcess]:
+    """Return the processes of a directory's Procfile that start with a schedule. Raises InvalidArgument."""
+    lines = read_procfile_lines(directory).items()
+    return {name: DeclaredProcess(found[2], found[1]) for name, line in lines if (found := _SCHEDULED.fullmatch(line))}
 
 
 def read_procfile_lines(directory: Path) -> dict[str, str]:
@@ -142,7 +166,8 @@ def find_packages_process(directory: Path, app: str, deployed: Iterable[ServiceS
 def read_procfile_processes(directory: Path) -> dict[str, str]:
     """Return the commands of a directory's processes, which are empty without a Procfile. Raises InvalidArgument."""
     settings = {BUILD, PACKAGES} if read_packages(directory) else {BUILD}
-    return {name: line for name, line in read_procfile_lines(directory).items() if name not in settings}
+    commands = {name: process.line for name, process in read_scheduled_processes(directory).items()}
+    return {name: line for name, line in (read_procfile_lines(directory) | commands).items() if name not in settings}
 
 
 def parse_procfile_command(line: str, directory: Path | None = None) -> tuple[str, ...]:
@@ -174,8 +199,10 @@ def extract_shell_line(argv: Sequence[str]) -> str | None:
 def find_procfile_command(directory: Path, process_type: str) -> tuple[str, ...]:
     """Return a process type's command, or () if there is none. Raises InvalidArgument.
 
-    If no Procfile defines a process, the command is detected.
+    If no Procfile defines a process, the command is detected. A scheduled line must not run as a lasting service.
     """
+    if process_type in read_scheduled_processes(directory):
+        return ()
     processes = read_procfile_processes(directory)
     line = (read_procfile_lines(directory) if process_type == PACKAGES else processes).get(process_type)
     if not processes and (detected := detect_start_command(directory)) and detected.process == process_type:

@@ -9,15 +9,15 @@ from swarmbus.client.services import fetch_listed_statuses
 from swarmbus.features.applications.core.follow_messages import LIST_FOLLOWS, FollowStatus, ListFollowsRequest
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes, list_processes_by_app
 from swarmbus.features.applications.workflows.source.app_source import format_origin
-from swarmbus.kit.messages.control import ServiceStatus
+from swarmbus.kit.messages.control import Filters, ServiceStatus
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_effective_ports
-from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
 from swarmbus.kit.model.releases.commits import find_code_release
 from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.specs import Global, Replicated
+from swarmbus.kit.model.specs import Global, Replicated, ReplicatedJob
 from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.health_summary import BAD
@@ -42,6 +42,12 @@ class AppProcess(Value, frozen=True, kw_only=True):
     desired: int
     is_job: bool
     is_asleep: bool
+    schedule: str = ""
+    """A scheduled job's cron expression, with its time zone."""
+    last_run_at: float = 0.0
+    """When a scheduled job's last run started, or 0 if it hasn't run."""
+    last_run_state: str = ""
+    """The state of that run's task, such as ``running``, ``complete``, or ``failed``."""
 
 
 class AppInfo(Value, frozen=True, kw_only=True):
@@ -103,12 +109,15 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
         for service in candidates
         if service.id in failing_ids and not is_supporting_service(service.spec)
     }
+    scheduled = tuple(service.id for service in services if _get_schedule(service))
+    runs = await client.tasks.list(Filters(service_ids=scheduled)) if scheduled else ()
+    last_runs = {task.service_id: task for task in sorted(runs, key=lambda task: task.meta.created_at)}
     found = []
     for app, own in apps.items():
         history = await client.releases.list(app)
         newest, code = history[-1] if history else None, find_code_release((each.spec for each in own), history)
         routes = [x.ingress.http for each in own for x in get_effective_ports(each.spec) if x.ingress.http is not None]
-        processes = tuple(_summarize_process(app, each, statuses.get(each.id)) for each in own)
+        processes = tuple(_summarize_process(app, each, statuses.get(each.id), last_runs.get(each.id)) for each in own)
         maintenance = any(each.maintenance for each in routes)
         reasons = (f"{x.name} {why}" for x in own if (why := admin_only.describe(x.spec, is_current=True)))
         allowed = (name for name, stacks in (operators or {}).items() if may_access_stack(app, stacks))
@@ -146,7 +155,12 @@ async def _fetch_operator_stacks(context: Context) -> dict[str, tuple[str, ...]]
     return {each.name: each.stacks for each in users if each.role is UserRole.OPERATOR and each.ends_at > now}
 
 
-def _summarize_process(app: str, service: Service, status: ServiceStatus | None) -> AppProcess:
+def _get_schedule(service: Service) -> str:
+    schedule = service.spec.mode.schedule if isinstance(service.spec.mode, ReplicatedJob) else None
+    return "" if schedule is None else f"{schedule.cron} {schedule.time_zone}"
+
+
+def _summarize_process(app: str, service: Service, status: ServiceStatus | None, last_run: Task | None) -> AppProcess:
     return AppProcess(
         name=service.name.removeprefix(f"{app}_"),
         service=service.name,
@@ -154,6 +168,9 @@ def _summarize_process(app: str, service: Service, status: ServiceStatus | None)
         desired=status.desired if status else 0,
         is_job=not isinstance(service.spec.mode, Replicated | Global),
         is_asleep=is_asleep(service),
+        schedule=_get_schedule(service),
+        last_run_at=last_run.meta.created_at if last_run else 0.0,
+        last_run_state=last_run.status.state.name.lower() if last_run else "",
     )
 
 

@@ -18,11 +18,11 @@ from swarmbus.cli.framework.parser import (
     add_list_output_flags,
 )
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
-from swarmbus.features.applications.workflows.app_info import AppInfo, fetch_app_info, list_apps
+from swarmbus.features.applications.workflows.app_info import AppInfo, AppProcess, fetch_app_info, list_apps
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.releases.commits import format_commit
-from swarmbus.kit.model.syntax.time_format import format_timestamp
+from swarmbus.kit.model.syntax.time_format import format_time_ago, format_timestamp
 
 HEADER = ("NAME", "STATUS", "URL", "PROCESSES", "RELEASE", "COMMIT")
 
@@ -74,6 +74,7 @@ def _format_details(app: AppInfo, release: str, now: float) -> Iterator[str]:
         ("Domains", ", ".join(app.domains)),
         ("Processes", _format_processes(app)),
         ("Jobs", ", ".join(each.name for each in app.processes if each.is_job)),
+        *(("Schedule", _format_schedule(each, now)) for each in app.processes if each.schedule),
         ("Databases", ", ".join(app.databases)),
         ("Data", ", ".join(app.data)),
         ("Maintenance", "on" if app.maintenance else "off"),
@@ -81,6 +82,13 @@ def _format_details(app: AppInfo, release: str, now: float) -> Iterator[str]:
         *(("Issue", each) for each in app.issues),
     )
     return (f"{name + ':':<13}{value or 'none'}" for name, value in fields)
+
+
+def _format_schedule(job: AppProcess, now: float) -> str:
+    last = (
+        f"last run {format_time_ago(job.last_run_at, now)}, {job.last_run_state}" if job.last_run_at else "no run yet"
+    )
+    return f"{job.name} at {job.schedule}; {last}"
 
 
 def _format_deployers(app: AppInfo) -> str:

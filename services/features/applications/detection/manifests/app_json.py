@@ -45,7 +45,7 @@ _DATABASES: Final = {
     "ormongo": (DatabaseKind.MONGODB, "ORMONGO_URL"),
 }
 """The add-ons that are databases, each with the variable in which Heroku stores its address."""
-_SCHEDULE_REMEDY: Final = f"add a service with x-schedule {IN_STACK_FILE}"
+_SCHEDULE_REMEDY: Final = "add a line such as `cleanup: 30 2 * * * COMMAND` to the Procfile"
 _ADDON_REMEDIES: Final = {
     "scheduler": _SCHEDULE_REMEDY,
     **dict.fromkeys(("papertrail", "logentries", "logdna", "logtail"), f"use `swarmctl logs {APP_NAME}_web`"),

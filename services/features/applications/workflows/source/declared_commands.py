@@ -14,7 +14,13 @@ from swarmbus.features.applications.detection.manifests.model import APP_NAME, A
 from swarmbus.features.applications.detection.needs.data_risks import has_remote_url, is_remote_address
 from swarmbus.features.applications.detection.needs.detection import detect_needs
 from swarmbus.features.applications.detection.needs.variable_names import map_database_variables
-from swarmbus.features.applications.detection.procfile import BUILD, PROCFILE, DeclaredCommands, read_build_command
+from swarmbus.features.applications.detection.procfile import (
+    BUILD,
+    PROCFILE,
+    DeclaredCommands,
+    read_build_command,
+    read_scheduled_processes,
+)
 from swarmbus.features.applications.special_variables import RELEASE_COMMAND
 from swarmbus.features.applications.workflows.source.app_detection import AppDefinition
 from swarmbus.kit.model.apps.app import App
@@ -71,7 +77,9 @@ def add_declared_commands(
         warnings.append(f"{manifest.file}: the commands for the directory {manifest.root!r} are ignored; {remedy}")
     elif manifest.processes and not is_own:
         lines = ", ".join(
-            f"`{name}: {each.line}`" for name, each in manifest.processes.items() if name not in found.programs
+            f"`{name}: {f'{each.schedule} {each.line}'.lstrip()}`"
+            for name, each in manifest.processes.items()
+            if name not in found.programs
         )
         remedy = f"add {lines} to the {PROCFILE}"
         warnings += [f"{manifest.file} has processes that {found.file} lacks; to run them, {remedy}"] if lines else []
@@ -90,6 +98,7 @@ def add_declared_commands(
         release = ""
     shown = {BUILD: build} if build else {}
     shown |= {name: each.line for name, each in processes.items()}
+    processes |= read_scheduled_processes(directory)
     if release:
         processes[RELEASE] = DeclaredProcess(release)
         found = found._replace(programs={**found.programs, RELEASE: release})
