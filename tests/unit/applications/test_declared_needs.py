@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from swarmbus.features.applications.core.app_settings import EffectiveSettings
+from swarmbus.features.applications.core.setup.django_needs import observe_needs
 from swarmbus.features.applications.core.setup.model import AppState
 from swarmbus.features.applications.core.setup.planner import limit_to_offered, list_offered, plan_setup
 from swarmbus.features.applications.detection.manifests.model import AppManifest
@@ -17,6 +19,7 @@ from swarmbus.features.applications.workflows.source.failure_hints import format
 from tests.support.inputs.source_apps import write_files
 
 CREATE = "db create shop_db --attach shop"
+VALKEY = "db create shop_redis --engine valkey --attach shop"
 
 
 def depend_on(*names: str) -> dict[str, str]:
@@ -28,6 +31,11 @@ def depend_on(*names: str) -> dict[str, str]:
     [
         (depend_on("sqlite3") | {"a.js": "send('application/vnd.sqlite3', process.env.JWT_SECRET)"}, []),
         (depend_on("pg", "sqlite3", "redis"), []),
+        (depend_on("bullmq", "sqlite3"), [VALKEY]),
+        ({"requirements.txt": "redis\nrq"}, [VALKEY]),
+        ({"requirements.txt": "celery[auth, redis]>=5"}, [VALKEY]),
+        ({"requirements.txt": "celery"}, []),
+        ({"requirements.txt": "Flask-Login"}, ['SECRET_KEY="$(openssl rand -hex 32)"']),
         (depend_on("pg", "knex") | {"knexfile.js": ""}, [CREATE, "RELEASE_COMMAND='knex migrate:latest'"]),
         (
             depend_on("mongoose", "pg") | {".env.example": "DB_HOST=db\nDB_TYPE=a\nJWT_SECRET=a\nSTRIPE_SECRET_KEY=a"},
@@ -78,3 +86,12 @@ def test_database_is_found_when_requirements_are_utf16(tmp_path: Path) -> None:
     """PowerShell writes the output of `pip freeze` in this encoding."""
     (tmp_path / "requirements.txt").write_text("flask\r\npsycopg2==2.9\r\n", encoding="utf-16")
     assert [each.source for each in detect_needs(tmp_path, {}).databases] == ["psycopg2 in requirements.txt"]
+
+
+@pytest.mark.parametrize("read", [(), ("REDIS_URL",)])
+@pytest.mark.parametrize(("package", "expected"), [("rq", [VALKEY]), ("redis", [])])
+def test_django_project_gets_valkey_only_for_queue(tmp_path: Path, read, package: str, expected: list[str]) -> None:
+    declared = detect_needs(write_files(tmp_path, {"requirements.txt": package}), {})
+    needs = observe_needs(lambda _: EffectiveSettings(kind="django", read=read), declared, has_worked=False)
+    items = plan_setup(needs, AppManifest(), AppState("shop")).items
+    assert [each.remedy.removeprefix("swarmctl ") for each in items] == expected

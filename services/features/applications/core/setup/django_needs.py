@@ -72,7 +72,10 @@ def observe_needs(load: Load, declared: AppNeeds, *, has_worked: bool, may_switc
             DatabaseNeed(DatabaseKind.POSTGRES, _SOURCE, address | ({"DATABASE_URL": "{url}"} if is_fixed else {}))
         ]
     if redis := map_database_variables(DatabaseKind.REDIS, settings.read):
-        databases.append(DatabaseNeed(DatabaseKind.REDIS, _SOURCE, redis, is_optional=not plain.uses_redis))
+        is_needed = plain.uses_redis or declared.has_queue
+        databases.append(DatabaseNeed(DatabaseKind.REDIS, _SOURCE, redis, is_optional=not is_needed))
+    elif declared.has_queue:  # A worker can read the address itself.
+        databases += (each for each in declared.databases if each.kind is DatabaseKind.REDIS)
     variables = {each.name: each for each in _list_variables(settings, required, has_fixed_database=is_fixed)}
     is_elsewhere = "sqlite" not in engine and host not in {"", TRIAL_HOST} and (has_worked or is_remote_address(host))
     return declared._replace(

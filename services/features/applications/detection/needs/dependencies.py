@@ -20,6 +20,7 @@ def read_dependencies(directory: Path, package: NodePackage | None) -> dict[str,
     found = dict.fromkeys(modules, GO_MOD) | dict.fromkeys(package.dependencies if package else (), PACKAGE_JSON)
     for file, lines in _list_requirements(directory):
         names = re.findall(r"(?m)^\w[\w.-]*", "\n".join(map(str, lines)))
+        names += re.findall(r"(?m)^\w[\w.-]* *\[[\w, -]*\b(redis)\b", "\n".join(map(str, lines)))  # As in celery[redis]
         found |= {each.lower().replace("_", "-"): file for each in names}
     return found
 

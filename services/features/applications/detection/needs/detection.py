@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -18,17 +18,21 @@ from swarmbus.features.applications.detection.source_tree import read_source_tex
 from swarmbus.features.applications.detection.static_site import is_static_site
 from swarmbus.releases.core.database_needs import DatabaseKind, DatabaseNeed
 
+_REDIS_QUEUES: Final = r"(?:django-|flask-)?rq2?|arq|bull(?:mq)?|bee-queue|hibiken/asynq"
+_OTHER_QUEUES: Final = r"celery|dramatiq|huey"
+"""These have several brokers, and use Redis if its driver is installed too."""
 _DRIVERS: Final = {
     DatabaseKind.POSTGRES: r"psycopg.*|asyncpg|pg8000|pg|pg-promise|(?:.*/)?postgres(?:ql)?|jackc/pgx|lib/pq",
     DatabaseKind.MYSQL: r"(?:py|aio|.*/)?mysql(?:2|client|-connector-python)?|mariadb",
     DatabaseKind.MONGODB: r"(?:flask-)?pymongo|motor|mongo(?:db|ose|engine|-driver)",
-    DatabaseKind.REDIS: r"(?:io|django-|channels-|.*/|.*/go-)?redis|(?:django-)?rq|bull(?:mq)?",
+    DatabaseKind.REDIS: r"(?:io|django-|channels-|.*/|.*/go-)?redis|" + _REDIS_QUEUES,
 }
 _SELECTOR: Final = re.compile(r"(?:DB|DATABASE)_(?:CLIENT|TYPE|DIALECT)")
 _LIBRARY_VARIABLES: Final = {
     "next-auth": ("NEXTAUTH_SECRET", "NEXTAUTH_URL"),
     "better-auth": ("BETTER_AUTH_SECRET", "BETTER_AUTH_URL"),
     "express-session": ("SESSION_SECRET",),
+    **dict.fromkeys(("flask-login", "flask-session", "flask-wtf"), ("SECRET_KEY",)),
     "@sveltejs/kit": ("ORIGIN",),
 }
 _MIGRATION_TOOLS: Final = (
@@ -68,7 +72,11 @@ def detect_needs(directory: Path, processes: Mapping[str, str]) -> AppNeeds:
             app = re.search(r"\b[a-z_][\w.]*:[a-z_]\w*", processes.get("web", "")) if tool == "flask-migrate" else None
             migration = Migration(prefix + (f"FLASK_APP={shlex.quote(app[0])} " if app else "") + command, path)
     kinds = tuple(each.kind for each in databases)
-    return AppNeeds(databases, tuple(variables), migration, (), kinds)
+    return AppNeeds(databases, tuple(variables), migration, (), kinds, _has_queue(packages))
+
+
+def _has_queue(packages: Iterable[str]) -> bool:
+    return any(re.fullmatch(f"{_REDIS_QUEUES}|{_OTHER_QUEUES}", package) for package in packages)
 
 
 def _list_databases(packages: Mapping[str, str], names: Sequence[str]) -> Iterator[DatabaseNeed]:
@@ -76,8 +84,10 @@ def _list_databases(packages: Mapping[str, str], names: Sequence[str]) -> Iterat
     drivers = {kind: each for kind, pattern in _DRIVERS.items() for each in packages if re.fullmatch(pattern, each)}
     for kind in (each for index, each in enumerate(drivers) if not index or each is DatabaseKind.REDIS):
         variables = map_database_variables(kind, names)
-        has_alternative = kind is DatabaseKind.REDIS or any("sqlite" in each for each in packages)
+        has_alternative = any("sqlite" in each for each in packages)
         has_alternative |= kind is not DatabaseKind.POSTGRES and any("sqlalchemy" in each for each in packages)
+        if kind is DatabaseKind.REDIS:
+            has_alternative = not _has_queue(packages)
         if variables and kind is not DatabaseKind.REDIS:
             variables |= dict.fromkeys(filter(_SELECTOR.fullmatch, names), kind.value)
         source = f"{drivers[kind]} in {packages[drivers[kind]]}"

@@ -52,3 +52,5 @@ class AppNeeds(NamedTuple):
     """The SQLite files that the application uses if it gets none of ``databases``, relative to its directory."""
     remote_kinds: tuple[DatabaseKind, ...] = ()
     """The kinds of databases that the code may find on another computer if it gets no address."""
+    has_queue: bool = False
+    """Whether it has a task queue, which makes Redis more than a cache."""
