@@ -127,6 +127,8 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
             "10.0.0.5": cables.address(FIRST),
             "10.0.0.6": cables.address(SECOND),
             "s3://s3.example.org/backups": bucket,
+            "YOUR_KEY_ID": CREDENTIALS["s3-id"],
+            "YOUR_SECRET_KEY": CREDENTIALS["s3-key"],
             "db promote": "db promote --force",  # It prompts in a terminal.
         }
         user = Reader(tmp_path, shell, servers[0], replacements)
@@ -142,8 +144,6 @@ def _prepare_home(home: Path) -> dict[str, str]:
     (home / "bin/ssh").write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {home}/config "$@"\n')
     (home / "bin/ssh").chmod(0o755)
     (home / ".gitconfig").write_text("[user]\nname = test\nemail = test@example.org\n")
-    for name, value in CREDENTIALS.items():
-        (home / name).write_text(f"{value}\n")
     return dict.fromkeys(("HOME", "CURL_HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"), str(home))
 
 

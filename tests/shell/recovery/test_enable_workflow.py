@@ -69,6 +69,36 @@ def test_failed_probe_leaves_nothing(tmp_path: Path, probe: AsyncMock) -> None:
     assert (list_objects(session.state), session.kit.exists()) == (before, False)
 
 
+EXPORTED = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key"}
+
+
+def test_exported_access_key_is_used_only_for_new_bucket(tmp_path: Path) -> None:
+    session = Session(tmp_path)
+    for environment in (EXPORTED | {"AWS_ACCESS_KEY_ID": "\ufeffid\r"}, dict.fromkeys(EXPORTED, "unrelated")):
+        run_async(enable.enable_backups(session, "s3://host/bucket", {}, session.kit, environment))
+        names = find_settings(session.state).secrets
+        stored = {variable: session.state.find_secret_by_name(name).spec.data for variable, name in names.items()}
+        assert read_kit(session.kit).credentials == {name: data.decode() for name, data in stored.items()} == EXPORTED
+
+
+def test_sftp_server_gets_no_exported_access_key(tmp_path: Path) -> None:
+    session = Session(tmp_path)
+    run_async(enable.enable_backups(session, "sftp://me@host/backups", {}, session.kit, EXPORTED))
+    assert not read_kit(session.kit).credentials
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [({}, "access denied"), ({"AWS_SESSION_TOKEN": "a"}, "expires"), ({"AWS_ACCESS_KEY_ID": ""}, "is not set")],
+)
+def test_unusable_exported_access_key_is_not_stored(tmp_path: Path, probe: AsyncMock, changes, reason: str) -> None:
+    session, probe.side_effect = Session(tmp_path), FailedPrecondition("access denied")
+    before = list_objects(session.state)
+    with pytest.raises((FailedPrecondition, InvalidArgument), match=reason):
+        run_async(enable.enable_backups(session, "s3://host/bucket", {}, session.kit, EXPORTED | changes))
+    assert list_objects(session.state) == before
+
+
 def test_failed_probe_retains_keys_of_disabled_backups(tmp_path: Path, probe: AsyncMock) -> None:
     session = Session(tmp_path)
     session.enable()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from pathlib import Path
 from typing import Final
 
@@ -45,7 +46,8 @@ _HEADLINES: Final[dict[str, str]] = {
     repeatable_flag(
         "--backup-secret",
         metavar="VARIABLE=SECRET",
-        help="pass a secret as a credential for the destination, such as AWS_ACCESS_KEY_ID=s3-id (repeatable)",
+        help="pass a secret as a credential for the destination, such as AWS_ACCESS_KEY_ID=s3-id (repeatable); "
+        "for a new bucket, the default is the access key in your AWS_* variables",
     ),
     boolean_flag("-d", "--detach", help="don't wait for the first complete copy"),
     argument("--timeout", metavar="DURATION", help="maximum time to wait for the first copy (default: none)"),
@@ -58,7 +60,7 @@ async def _enable(context: Context, flags: argparse.Namespace) -> None:
         raise InvalidArgument.at("--kit", "must be a file", flags.kit, "for example, recovery.kit")
     secrets, output = parsing.pairs(flags.backup_secret, "--backup-secret"), context.output
     timeout_s = parsing.parse_optional(parsing.parse_duration_s, flags.timeout, "--timeout")
-    await enable.enable_backups(context, flags.destination, secrets, Path(flags.kit))
+    await enable.enable_backups(context, flags.destination, secrets, Path(flags.kit), os.environ)
     output.print_to_stderr(
         f"wrote {flags.kit}: store it outside the cluster, such as in a password manager. Only it can decrypt the backups"
     )

@@ -15,18 +15,25 @@ from msgspec.structs import replace
 
 from swarmbus.features.recovery.kit_file import Kit, find_existing_kit, format_kit, generate_master_key, write_kit
 from swarmbus.features.recovery.messages import IMAGES_KIND, STATE_KIND, BackupReport
-from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode, Settings, derive_key_id
+from swarmbus.features.recovery.records import (
+    MASTER_KEY_SECRET,
+    Mode,
+    Settings,
+    derive_key_id,
+    format_credential_secret_name,
+)
 from swarmbus.features.recovery.workflows.report import fetch_report
 from swarmbus.features.recovery.workflows.settings import (
     fetch_credentials,
     fetch_master_key,
     fetch_settings,
     store_keys,
+    store_secrets,
     write_settings,
 )
 from swarmbus.features.recovery.workflows.state_store import DestinationUnreachable, probe
 from swarmbus.features.volume_backups.core.cluster_location import ACCESS_SECRET, DATA_KEY_SECRET, Predecessor
-from swarmbus.features.volume_backups.spec.destinations import NodeDestination, parse_destination
+from swarmbus.features.volume_backups.spec.destinations import NodeDestination, S3Destination, parse_destination
 from swarmbus.features.volume_backups.spec.options import parse_restic_variable_name
 from swarmbus.features.volume_backups.workflows.cluster_copies import get_destination
 from swarmbus.features.volume_backups.workflows.policies import fetch_policies, start_run
@@ -45,13 +52,17 @@ from swarmbus.operations.context import Context, fetch_cluster_time
 POLL_S: Final = 1.0
 RETRY_WAIT_S: Final = 140.0
 """A failing copy is retried within this time, so a problem that lasts longer isn't from the earlier settings."""
+_ACCESS_KEY: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _DESTINATION_HINT: Final = "use s3://HOST/BUCKET, s3://BUCKET/PATH, or sftp://USER@HOST/DIRECTORY"
 
 
-async def enable_backups(context: Context, to: str | None, secrets: Mapping[str, str], kit_path: Path) -> None:
+async def enable_backups(
+    context: Context, to: str | None, secrets: Mapping[str, str], kit_path: Path, environment: Mapping[str, str] = {}
+) -> None:
     """Test a destination, write the kit, and start or change the backups. Raises a SwarmError.
 
-    Without ``to``, the destination stays. ``secrets`` has the names of the credentials' secrets, by variable.
+    Without ``to``, the destination stays. ``secrets`` has the names of the credentials' secrets, by variable. A new
+    bucket without any gets those in ``environment``.
     """
     to, existing = None if to is None else _parse_destination(to), find_existing_kit(kit_path)
     known = await _check_cluster(context)
@@ -61,6 +72,9 @@ async def enable_backups(context: Context, to: str | None, secrets: Mapping[str,
         to = known.to
     secrets = _merge_secrets(known, to, secrets)
     credentials, before = await fetch_credentials(context, secrets), await fetch_report(context)
+    exported = {} if secrets or (known and known.to == to) else _read_exported_credentials(to, environment)
+    secrets |= {variable: format_credential_secret_name(variable) for variable in exported}
+    credentials |= exported
     key = _choose_key(known, await fetch_master_key(context), existing, to)
     if existing is not None and existing.master_key != key:
         raise InvalidArgument.at("--kit", "is the kit of other backups", str(kit_path), "choose another file name")
@@ -70,6 +84,9 @@ async def enable_backups(context: Context, to: str | None, secrets: Mapping[str,
     settings = await _build_settings(context, known, kit, secrets)
     try:
         await store_keys(context, key)
+        await store_secrets(context, {secrets[variable]: value for variable, value in exported.items()})
+        for variable in exported:
+            context.output.print_to_stderr(f"stored {variable} from your environment as secret {secrets[variable]}")
         context.output.print_to_stderr(f"testing {to}")
         clusters = await probe(context, await get_destination(context, settings))
         if clusters and known is None and settings.cluster_id not in clusters:
@@ -86,6 +103,9 @@ async def enable_backups(context: Context, to: str | None, secrets: Mapping[str,
             failure.add_note("check the address, and that the server is running and reachable from the nodes")
         if known is None:
             await _remove_unused_keys(context, key)
+        for variable in exported:
+            with suppress(SwarmError):
+                await context.client.secrets.remove(secrets[variable])
         raise
     await _apply_settings(context, known, settings, before)
 
@@ -177,6 +197,20 @@ def _merge_secrets(known: Settings | None, to: str, given: Mapping[str, str]) ->
         parse_restic_variable_name(variable, "--backup-secret")
     earlier = known.secrets if known is not None and (known.to == to or not given) else {}
     return {variable: name for variable, name in {**earlier, **given}.items() if name}
+
+
+def _read_exported_credentials(to: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the usual variables of S3 clients. Raises InvalidArgument if they are incomplete, or would expire."""
+    found = {name: value for name in _ACCESS_KEY if (value := environment.get(name, "").strip("\ufeff \t\r\n"))}
+    if not found or not isinstance(parse_destination(to), S3Destination):
+        return {}
+    for name in sorted({*_ACCESS_KEY} - found.keys()):
+        raise InvalidArgument.at(name, f"is not set, although {min(found)} is", hint="export both")
+    if environment.get("AWS_SESSION_TOKEN"):
+        hint = "export a permanent access key, and unset this variable"
+        raise InvalidArgument.at("AWS_SESSION_TOKEN", "is set, so the backups would stop when it expires", hint=hint)
+    region = environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION")
+    return found | ({"AWS_DEFAULT_REGION": region} if region else {})
 
 
 def _choose_key(known: Settings | None, stored: str, existing: Kit | None, to: str) -> str:
