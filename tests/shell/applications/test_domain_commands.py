@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from swarmbus.cli.swarmctl import main
 from swarmbus.features.applications.cli.app import domain
 from swarmbus.features.applications.workflows import domains
-from swarmbus.kit.errors import InvalidArgument, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.messages.control import CREATE_SERVICE, CreateServiceRequest
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.model.apps.app import App, AppChange, Domain
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, LETS_ENCRYPT, AcmeConfig
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.workloads.app_domains import with_domains
+from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, find_https_port, with_domains
 from swarmbus.operations.apps import fetch_app, store_app_change
 from swarmbus.releases.workflows.previews.hostnames import check_hostnames
 from swarmbus.spec.stack.file import StackFile
@@ -136,3 +136,39 @@ def test_operators_domain_selects_acme_server_only_when_admin_made_no_choice(cas
         assert found == (LETS_ENCRYPT if case == "first" else acme.directory)
 
     run_async(scenario())
+
+
+def test_redirect_is_stored_but_is_not_address_of_site(server: ControlServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(domains, "change_settings", release := AsyncMock())
+    assert deploy("--setup") == 0
+    assert main([*ADD, "--redirect"]) == 0
+    changed = App().apply(release.call_args.args[3])
+    assert (changed.hosts, changed.redirects, changed.environment) == ((), ("a.test",), {})
+    assert main(["app", "domain", "rm", "a.test", "--redirect"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("port", "domains"),
+    [
+        ("8080", ["a.test"]),
+        ("8080,basic-auth=users", ["a.test"]),
+        ("443,host=a.test,tls=auto,redirect-from=old.test", []),
+    ],
+)
+def test_redirect_is_added_and_removed_like_domain(port: str, domains: list[str]) -> None:
+    plain = build_spec("shop_web", port)
+    served = with_domains(plain, domains)
+    redirected = with_domains(served, domains, ["www.a.test"])
+    http = find_https_port(redirected).ingress.http
+    assert (http.hosts, http.redirect_from[-1]) == (("a.test",), "www.a.test")
+    assert "www.a.test" in redirected.annotations.labels[DOMAINS_LABEL].split()
+    assert with_domains(redirected, domains, ["www.a.test"]) == redirected
+    assert (with_domains(redirected, domains), with_domains(redirected, ())) == (served, with_domains(served, ()))
+
+
+@pytest.mark.parametrize(
+    ("port", "reason"), [("8080", "no domain to redirect to"), ("443,host=a.test,tls=auto", "itself")]
+)
+def test_redirect_needs_another_domain(port: str, reason: str) -> None:
+    with pytest.raises(FailedPrecondition, match=reason):
+        with_domains(build_spec("shop_web", port), (), ["a.test"])

@@ -130,7 +130,9 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
             commit_message=code.commit_message if code else "",
             is_dirty=code is not None and code.is_dirty,
             origin=format_origin(own[0].spec.annotations.labels[PROGRAM]),
-            domains=tuple(dict.fromkeys(host for each in routes for host in each.hosts if host != ANY)),
+            domains=tuple(
+                dict.fromkeys(host for each in routes for host in each.hosts + each.redirect_from if host != ANY)
+            ),
             processes=processes,
             databases=tuple(sorted({x.name for each in own for x in list_attachments(each.spec)})),
             data=tuple(

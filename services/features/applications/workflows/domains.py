@@ -47,8 +47,10 @@ async def fetch_site(context: Context, app: str) -> Service:
 
 
 @in_turn
-async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str], *, will_rebuild: bool = False) -> bool:
-    """Serve a site at these hosts over HTTPS. If necessary, the leader selects the default ACME server.
+async def add_domains(
+    deployment: Deployment, app: str, hosts: Sequence[str], *, is_redirect: bool = False, will_rebuild: bool = False
+) -> bool:
+    """Serve a site at these hosts over HTTPS, or redirect them. If necessary, the leader selects the default ACME server.
 
     Without ``will_rebuild``, raises NeedsRebuild if the build has a variable that follows the domains.
     """
@@ -64,7 +66,9 @@ async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str], *,
     routed, note = with_domains(site.spec, hosts), context.output.print_to_stderr
     if get_acme_hosts_by_secret(routed):
         await _check_acme_server(context)
-    is_changed = await _change_domains(deployment, app, site, variables, add=hosts, will_rebuild=will_rebuild)
+    is_changed = await _change_domains(
+        deployment, app, site, variables, add=hosts, is_redirect=is_redirect, will_rebuild=will_rebuild
+    )
     if not deployment.failures and PROXY_LABEL in routed.annotations.labels.keys() - site.spec.annotations.labels:
         note(
             "gateways now replace X-Forwarded headers: behind your own proxy or CDN, set the port option trusted-proxy"
@@ -76,7 +80,7 @@ async def add_domains(deployment: Deployment, app: str, hosts: Sequence[str], *,
 async def remove_domains(deployment: Deployment, app: str, hosts: Sequence[str], *, will_rebuild: bool = False) -> bool:
     context, hosts = deployment.context, list(dict.fromkeys(map(parse_domain, hosts)))
     site, variables = await fetch_site(context, app), await _fetch_for_change(context, app)
-    declared, stored = _list_hosts(without_domains(site.spec)), variables.hosts
+    declared, stored = _list_hosts(without_domains(site.spec)), (*variables.hosts, *variables.redirects)
     for host in hosts:
         reason = f"the stack file of {app} sets {host}: remove it from the port's options, and deploy again"
         if host not in stored and host in declared:
@@ -93,7 +97,7 @@ async def remove_unserved_domains(context: Context, app: str, hosts: Sequence[st
     if find_site_service(await list_app_processes(context, app)):
         return False
     variables = await _fetch_for_change(context, app)
-    if is_stored := {*hosts} <= {*variables.hosts}:
+    if is_stored := {*hosts} <= {*variables.hosts, *variables.redirects}:
         await store_app_change(context.client, app, AppChange(remove=variables.build_domains(hosts)))
     return is_stored
 
@@ -149,10 +153,13 @@ async def _change_domains(
     *,
     add: Sequence[str] = (),
     remove: Sequence[str] = (),
+    is_redirect: bool = False,
     will_rebuild: bool,
 ) -> bool:
     context, note = deployment.context, deployment.context.output.print_to_stderr
-    change = AppChange(put=variables.build_domains(add), remove=variables.build_domains(remove))
+    change = AppChange(
+        put=variables.build_domains(add, is_redirect=is_redirect), remove=variables.build_domains(remove)
+    )
     changed = variables.apply(change)
     domains, is_approved = changed.hosts, all(domain.is_approved for domain in changed.domains)
     derivations, values = await fetch_derivations(context, site, variables), {}
@@ -172,7 +179,7 @@ async def _change_domains(
             app=app,
             names=stale,
         )
-    source = f"app domain {'add' if add else 'rm'} {' '.join((*add, *remove))}"
+    source = f"app domain {'add' if add else 'rm'} {' '.join((*add, *remove))}{' --redirect' * is_redirect}"
     is_changed = await change_settings(deployment, app, source, change)
     if deployment.failures:
         if add and (spaced := {x: value.replace(",", " ") for x, value in values.items() if is_address_list(x)}):
@@ -182,7 +189,7 @@ async def _change_domains(
         note(f"updated {', '.join(values)}")
     environment = parse_assignments(site.spec.task.container.env)
     own = {name: value for name, value in environment.items() if name not in derivations and is_address_variable(name)}
-    for line in _list_variable_hints(app, own, domains if add else (), remove):
+    for line in _list_variable_hints(app, own, domains if add and not is_redirect else (), remove):
         note(line)
     return is_changed
 

@@ -124,8 +124,8 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
     app = plan.app
     if plan.services:
         yield f"processes: {', '.join(service.name.removeprefix(f'{app}_') for service in plan.services)}"
-    if plan.record.hosts:
-        yield f"domains: {', '.join(plan.record.hosts)}"
+    if plan.record.domains:
+        yield f"domains: {', '.join(domain.host for domain in plan.record.domains)}"
     if plan.record.variables:
         yield f"variables: to keep a copy, first save the output of {swarmctl('env ls --app', app)}"
     for database in plan.databases:

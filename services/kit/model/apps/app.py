@@ -59,6 +59,8 @@ class Domain(_Entry, frozen=True, kw_only=True, tag="domain"):
     host: str
     position: int = 0
     """Orders the domains. The first one is the site's main address."""
+    is_redirect: bool = False
+    """Whether visitors are redirected to the main address."""
 
     @property
     def key(self) -> EntryKey:
@@ -178,7 +180,12 @@ class App(Value, frozen=True, kw_only=True):
 
     @property
     def hosts(self) -> tuple[str, ...]:
-        return tuple(domain.host for domain in self.domains)
+        """The domains at which the site itself is served."""
+        return tuple(domain.host for domain in self.domains if not domain.is_redirect)
+
+    @property
+    def redirects(self) -> tuple[str, ...]:
+        return tuple(domain.host for domain in self.domains if domain.is_redirect)
 
     def list_derived(self) -> dict[str, Derivation]:
         """Return the derivation of each variable that still has the value that it yields."""
@@ -189,11 +196,15 @@ class App(Value, frozen=True, kw_only=True):
             if variable.value in {derivation.render(variable.name, self.hosts), derivation.render(variable.name, ())}
         }
 
-    def build_domains(self, hosts: Iterable[str]) -> tuple[Domain, ...]:
+    def build_domains(self, hosts: Iterable[str], *, is_redirect: bool = False) -> tuple[Domain, ...]:
         """Return the entries that add these hosts. Adding an existing one approves it, and keeps its position."""
         positions = {domain.host: domain.position for domain in self.domains}
         return tuple(
-            Domain(host=host, position=positions.setdefault(host, max(positions.values(), default=0) + 1))
+            Domain(
+                host=host,
+                position=positions.setdefault(host, max(positions.values(), default=0) + 1),
+                is_redirect=is_redirect,
+            )
             for host in dict.fromkeys(hosts)
         )
 

@@ -55,7 +55,7 @@ def render_routes(specs: Sequence[ServiceSpec], app: App, admin_only: AdminOnly)
     """
     if (site := find_site(specs)) is None:
         return list(specs)
-    routed = with_domains(site, app.hosts, maintenance=app.maintenance is not None)
+    routed = with_domains(site, app.hosts, app.redirects, maintenance=app.maintenance is not None)
     unapproved = sorted(entry.describe() for entry in select_routes(app.entries.values()) if not entry.is_approved)
     if unapproved and routed != site and (privilege := admin_only.describe(site)):
         raise PermissionDenied(

@@ -32,18 +32,22 @@ _HTTP_PORT: Final = 80
 _TRUSTED_PROXIES: Final = "FORWARDED_ALLOW_IPS=*"
 
 
-def with_domains(spec: ServiceSpec, domains: Sequence[str], *, maintenance: bool | None = False) -> ServiceSpec:
+def with_domains(
+    spec: ServiceSpec, domains: Sequence[str], redirects: Sequence[str] = (), *, maintenance: bool | None = False
+) -> ServiceSpec:
     """Return the spec with these settings instead of its earlier ones.
 
     Raises FailedPrecondition if its ports can't have them.
     """
-    earlier, spec = find_https_port(spec), without_domains(spec)
+    earlier, spec = find_https_port(_without_redirects(spec)), without_domains(spec)
     spec = _add_domains(spec, domains, earlier) if domains else spec
+    spec = _add_redirects(spec, redirects) if redirects else spec
     return _add_maintenance(spec) if maintenance else spec
 
 
 def without_domains(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with only the hosts and the maintenance mode that its stack file sets."""
+    spec = _without_redirects(spec)
     labels = dict(without_maintenance(spec).annotations.labels)
     if proxy := labels.pop(PROXY_LABEL, "").split():
         labels.pop(f"{LABELS}{proxy[0]}.http", None)
@@ -91,6 +95,33 @@ def _add_domains(spec: ServiceSpec, domains: Sequence[str], earlier: PortConfig 
     if not (added := [each for each in domains if each not in served]):
         return spec
     return add_labels(_with_hosts(spec, port, [*ingress.http.hosts, *added]), {DOMAINS_LABEL: " ".join(added)})
+
+
+def _add_redirects(spec: ServiceSpec, names: Sequence[str]) -> ServiceSpec:
+    port = find_https_port(spec)
+    if port is None or not (http := _get_http(spec, port)).hosts:
+        raise FailedPrecondition(
+            f"{names[0]} would have no domain to redirect to", hint="add the main domain first, and remove it last"
+        )
+    if label := _find_label(spec, port, "redirect-from"):
+        raise _build_port_error(spec, f"has the label {label}", "move that option to the port's x-ingress")
+    if served := [name for name in names if name in http.hosts]:
+        raise _build_port_error(spec, f"serves {served[0]} itself", "remove that host")
+    if not (added := [name for name in names if name not in http.redirect_from]):
+        return spec
+    spec = _with_http(spec, port, redirect_from=(*http.redirect_from, *added))
+    return add_labels(spec, {DOMAINS_LABEL: " ".join((*_list_added(spec), *added))})
+
+
+def _without_redirects(spec: ServiceSpec) -> ServiceSpec:
+    if (port := find_https_port(spec)) is None or not (port.ingress.http and port.ingress.http.redirect_from):
+        return spec
+    own = tuple(name for name in port.ingress.http.redirect_from if name not in _list_added(spec))
+    return _with_http(spec, port, redirect_from=own)
+
+
+def _list_added(spec: ServiceSpec) -> list[str]:
+    return spec.annotations.labels.get(DOMAINS_LABEL, "").split()
 
 
 def _switch_to_http(spec: ServiceSpec) -> ServiceSpec:
@@ -161,7 +192,11 @@ def _find_label(spec: ServiceSpec, port: PortConfig, option: str) -> str:
 def _with_hosts(spec: ServiceSpec, port: PortConfig, hosts: Sequence[str]) -> ServiceSpec:
     if label := _find_label(spec, port, "host"):
         return add_labels(spec, {label: ",".join(hosts)})
-    ingress = replace(port.ingress, http=replace(port.ingress.http or HttpConfig(), hosts=tuple(hosts)))
+    return _with_http(spec, port, hosts=tuple(hosts))
+
+
+def _with_http(spec: ServiceSpec, port: PortConfig, **names: tuple[str, ...]) -> ServiceSpec:
+    ingress = replace(port.ingress, http=replace(port.ingress.http or HttpConfig(), **names))
     return replace_ports(
         spec, (replace(each, ingress=ingress) if each is port else each for each in spec.endpoint.ports)
     )

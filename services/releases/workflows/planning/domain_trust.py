@@ -45,7 +45,7 @@ async def check_new_domains(client: Client, plan: DeploymentPlan, chosen: Collec
             f"cannot add a domain that an operator may have stored for {plan.stack}: {'; '.join(reasons.values())}"
         )
         hosts = shlex.join(reasons)
-        if reasons.keys() <= {*variables.hosts}:
+        if reasons.keys() <= {*variables.hosts, *variables.redirects}:
             error.add_note(f"remove it with `swarmctl app domain rm {hosts} -a {plan.stack}`")
         else:
             error.add_note(f"to serve it anyway, run `swarmctl app domain add {hosts} -a {plan.stack}`")

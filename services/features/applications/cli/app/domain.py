@@ -14,6 +14,7 @@ from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
+    add_boolean_flag,
     add_format_flags,
     argument,
 )
@@ -39,6 +40,7 @@ def _add_domain_arguments(parser: CommandParser) -> None:
     parser.add_argument("action", nargs="?", choices=actions, metavar="add|rm|ls", help="operation (default ls)")
     terms = "in a cluster without an ACME server, adding one accepts the terms of service of Let's Encrypt"
     parser.add_argument("hosts", nargs="*", metavar="HOST", help=f"DNS name, such as shop.example.org; {terms}")
+    add_boolean_flag(parser, "--redirect", help="redirect the added hosts, such as www, to the first domain")
     add_app_argument(parser)
     add_format_flags(parser)
     add_deploy_wait_flags(parser, is_app=True)
@@ -52,13 +54,17 @@ async def _run_domain(context: Context, flags: argparse.Namespace) -> CommandExi
     if is_list == bool(flags.hosts):
         reason = f"unexpected argument {flags.hosts[0]!r}" if is_list else "a host name is required"
         raise UsageError(reason, "use `swarmctl app domain add HOST`, and --app APP for another application")
+    if flags.redirect and flags.action != "add":
+        raise UsageError("--redirect applies only to add", "use `swarmctl app domain add HOST --redirect`")
     hosts, is_removal = list(map(parse_domain, flags.hosts)), flags.action in {"rm", "remove"}
     if is_removal and flags.app and await domains.remove_unserved_domains(context, flags.app, hosts):
         output.print_to_stderr(f"removed {', '.join(hosts)}")
         return CommandExitCode.OK
     app = await resolve_app(context, flags, is_read_only=is_list)
     deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
-    change = partial(domains.remove_domains if is_removal else domains.add_domains, deployment, app, hosts)
+    change = partial(domains.add_domains, deployment, app, hosts, is_redirect=flags.redirect)
+    if is_removal:
+        change = partial(domains.remove_domains, deployment, app, hosts)
     try:
         if hosts:
             await change()
