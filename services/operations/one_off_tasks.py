@@ -1,4 +1,4 @@
-"""Starts the idle task in which a one-off command runs."""
+"""Starts the task in which a one-off command runs."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from typing import Final
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, SwarmError
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Stage
-from swarmbus.kit.model.workloads.one_off_tasks import IDLE_COMMAND, START_TIMEOUT_S
+from swarmbus.kit.model.workloads.one_off_tasks import DETACHED_LABEL, IDLE_COMMAND, START_TIMEOUT_S
 from swarmbus.operations.context import Context
 
 PROGRESS_DELAY_S: Final = 3.0
@@ -30,6 +31,23 @@ async def open_one_off_task(context: Context, spec: ServiceSpec) -> AsyncIterato
         # Ignore errors, because the leader also removes the service. It usually has by now.
         with suppress(SwarmError):
             await client.services.remove(service.id)
+
+
+async def start_detached_task(context: Context, spec: ServiceSpec) -> None:
+    """Create a one-off service, and return once its command runs or has succeeded. If it hasn't, it never will."""
+    service = await context.client.services.create(add_labels(spec, {DETACHED_LABEL: "true"}))
+    try:
+        await _wait_until_running(context, service)
+    except FailedPrecondition, DeadlineExceeded:
+        tasks = await context.list_service_tasks(service)
+        if any(task.status.state in {TaskState.RUNNING, TaskState.COMPLETE} for task in tasks):
+            return
+        await context.client.services.remove(service.id)
+        for code in (task.status.exit_code for task in tasks if task.status.exit_code):
+            raise FailedPrecondition(
+                f"the command exited with code {code}", hint=f"see `swarmctl logs {service.name}`"
+            ) from None
+        raise
 
 
 async def _wait_until_running(context: Context, service: Service) -> TaskId:

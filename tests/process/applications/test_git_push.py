@@ -136,7 +136,7 @@ def test_push_must_contain_deployed_commit(cluster: BuildCluster, tmp_path: Path
     for line, code, reason in (
         ("git push --no-verify swarmbus feature", 1, "main or master"),
         ("git push --no-verify swarmbus v1", 1, "main or master"),
-        ("git push --no-verify swarmbus :main", 1, "swarmctl stack rm api"),
+        ("git push --no-verify swarmbus :main", 1, "swarmctl app rm api"),
         (f"{feature} --force --no-verify -o detach", 1, "must be one of"),
         ("git push swarmbus::absent/api main", 128, "context 'absent' not found"),
         ("git clone swarmbus::api ../copy", 128, "stores no repository"),

@@ -18,6 +18,7 @@ from swarmbus.features.applications.cli import run as run_command
 from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.workloads.app_variables import escape_template
 from swarmbus.operations.apps import fetch_app
 from tests.shell.applications.test_app_variables import server as server
 from tests.shell.applications.test_app_variables import with_client
@@ -131,6 +132,16 @@ def test_run_separates_application_from_command(swarmctl: Swarmctl, monkeypatch:
     for line in "rake db:drop -a blog", "sh -a blog":
         assert "put -- before the command" in swarmctl(f"run {line}", 2)
     assert "always removed" in swarmctl("run blog --rm sh", 2)
+
+
+def test_detached_run_is_own_command_of_its_task(
+    swarmctl: Swarmctl, server: ControlServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarmbus.operations.one_off_tasks._wait_until_running", AsyncMock())
+    name = swarmctl("run --detach -e A={{a}} -- echo {{b}}").splitlines()[0]
+    container = server.state.find_service_by_name(name).spec.task.container
+    assert (container.command, container.env) == (("echo", escape_template("{{b}}")), (escape_template("A={{a}}"),))
+    assert swarmctl("app ls --format '{{.Processes}}'") == "web 1/1\nweb 1/1\n"
 
 
 def test_logs_select_own_processes_unless_service_has_same_name(swarmctl: Swarmctl, server: ControlServer) -> None:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.orchestrator.one_off_tasks import (
     CHECK_INTERVAL_S,
     CONNECT_TIMEOUT_S,
+    DETACHED_RESULT_S,
     SCHEDULE_TIMEOUT_S,
     OneOffCleanupLoop,
 )
@@ -19,6 +20,7 @@ from swarmbus.features.applications.detection.procfile import parse_procfile_com
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.one_off_spec import build_one_off_spec
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
@@ -32,7 +34,8 @@ from swarmbus.kit.model.specs import (
     TaskSpec,
 )
 from swarmbus.kit.model.stacks import STACK_LABEL
-from swarmbus.kit.model.states import MountType
+from swarmbus.kit.model.states import MountType, TaskState
+from swarmbus.kit.model.workloads.one_off_tasks import DETACHED_LABEL
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expires_with_stack, expiry_label_value
 from tests.support.simulated.convergence import MemorySwarm
 
@@ -90,6 +93,24 @@ def test_one_off_service_is_removed_when_no_command_starts(constraints: tuple[st
     swarm.advance_time(timeout_s - 1)
     assert service.id in swarm.state.services
     swarm.advance_time(1 + 2 * CHECK_INTERVAL_S)
+    assert service.id not in swarm.state.services
+
+
+def test_detached_service_outlasts_leader_and_shells_until_its_task_has_finished() -> None:
+    swarm = start_cluster(web_spec())
+    service = swarm.create_service(
+        add_labels(build_one_off_spec(swarm.service(), RUN, (), ()), {DETACHED_LABEL: "true"})
+    )
+    swarm.advance_time(60)
+    count_command(swarm, service, 1)
+    count_command(swarm, service, -1)
+    swarm.become_leader()
+    swarm.advance_time(2 * DETACHED_RESULT_S)
+    (task,) = swarm.tasks(RUN)
+    swarm.end_task(task, TaskState.FAILED)
+    swarm.advance_time(DETACHED_RESULT_S - 10)
+    assert [each.id for each in swarm.tasks(RUN)] == [task.id]
+    swarm.advance_time(20)
     assert service.id not in swarm.state.services
 
 

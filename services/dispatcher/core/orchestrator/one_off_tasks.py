@@ -7,6 +7,7 @@ Invariants:
 - A service isn't removed while a command runs in it.
 - A service is removed when its last command exits, or if no command starts in time. Exec sessions don't survive a
   leader change, so a new leader treats every service as one in which no command has started.
+- A detached service remains until its task has finished, whatever happens to the leader.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.build_tasks import is_build_task
-from swarmbus.kit.model.workloads.one_off_tasks import START_TIMEOUT_S, is_one_off
+from swarmbus.kit.model.workloads.one_off_tasks import DETACHED_LABEL, START_TIMEOUT_S, is_one_off
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
@@ -31,6 +32,8 @@ SCHEDULE_TIMEOUT_S: Final = 90.0
 """How long a task can wait for a node. The client stops waiting earlier, and reports the reason."""
 BUILD_STATUS_TIMEOUT_S: Final = 3.5
 """How long a build remains after its last command, so that its client can read which limit stopped the task."""
+DETACHED_RESULT_S: Final = 3600.0
+"""How long a detached service remains after its task, so that its user can read the exit code."""
 CHECK_INTERVAL_S: Final = 2.0
 """How often a service without a command is checked. Polling keeps this loop off the path of every task change."""
 
@@ -76,8 +79,15 @@ class OneOffCleanupLoop:
             service = view.services.get(ServiceId(str(key)))
             if service is None or not is_one_off(service.spec) or self._commands.get(service.id):
                 continue
-            has_exited = service.id in self._commands and not is_build_task(service.spec.task)
-            if has_exited or self._has_timed_out(view, service, now):
+            if DETACHED_LABEL in service.spec.annotations.labels:
+                tasks = view.tasks_of_service(service.id).values()
+                is_over = bool(tasks) and all(
+                    task.status.state.terminal and now >= task.meta.updated_at + DETACHED_RESULT_S for task in tasks
+                )
+            else:
+                has_exited = service.id in self._commands and not is_build_task(service.spec.task)
+                is_over = has_exited or self._has_timed_out(view, service, now)
+            if is_over:
                 steps.append(AtomicWriteStep(key=key, removes=(service,)))
             else:
                 wakes[key] = now + CHECK_INTERVAL_S

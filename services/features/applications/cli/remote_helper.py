@@ -126,7 +126,7 @@ async def _serve(pipes: _GitPipes, push: Push, context: Context, _: argparse.Nam
             branch = f"{sources[target].removeprefix('+')}{'^{}' if target in tags else ''}"
             hint = f"to deploy another one, run `git push {push.remote} '{branch}:refs/heads/main'`"
         else:
-            reason, hint = "a push deletes nothing", f"to remove the application, run `swarmctl stack rm {push.app}`"
+            reason, hint = "a push deletes nothing", f"to remove the application, run `swarmctl app rm {push.app}`"
         context.output.print_error(reason, [hint])
         code, results = CommandExitCode.USAGE, [f"error {each} {reason}" for each in sources]
     else:

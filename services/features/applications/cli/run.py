@@ -21,7 +21,7 @@ from swarmbus.features.applications.cli.app_argument import (
     require_directory_app,
 )
 from swarmbus.features.applications.workflows.app_lookup import find_directory_app, list_processes_by_app
-from swarmbus.features.applications.workflows.one_off import open_one_off_command
+from swarmbus.features.applications.workflows.one_off import open_one_off_command, start_detached_command
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.operations.stacks import list_stack_services
@@ -42,6 +42,7 @@ def _add_arguments(parser: CommandParser) -> None:
         "-t", "--tty", action="store_true", help="allocate a pseudo-terminal (default: if input and output are one)"
     )
     terminal.add_argument("-T", "--no-tty", action="store_true", help="don't allocate a pseudo-terminal")
+    terminal.add_argument("-d", "--detach", action="store_true", help="return once the command runs, and let it finish")
     add_boolean_flag(parser, "-i", "--interactive", help="forward standard input to the command (default)")
     add_command_flags(parser)
 
@@ -100,9 +101,16 @@ async def _run_one_off_command(context: Context, flags: argparse.Namespace) -> i
     argv = (*arguments, *(("--",) if arguments and flags.dashed is not None else ()), *(flags.dashed or ()))
     if not argv:
         raise UsageError("a command is required", f"for a shell, use `swarmctl run {app} -- sh`")
-    terminal = flags.tty or (not flags.no_tty and sys.stdin.isatty() and sys.stdout.isatty())
+    terminal = flags.tty or (not (flags.no_tty or flags.detach) and sys.stdin.isatty() and sys.stdout.isatty())
     env = parse_command_env(context, flags.env, terminal=terminal)
     command = RunCommand(argv=argv, env=env, dir=flags.workdir, terminal=terminal, input=True)
+    if flags.detach:
+        name = await start_detached_command(context, app, command, flags.process or "")
+        context.output.print_line(name)
+        context.output.print_to_stderr(
+            f"started: see `swarmctl logs -f {name}`, and `swarmctl why {name}` for the result"
+        )
+        return 0
     async with open_one_off_command(context, app, command, flags.process or "") as session:
         await relay_session(session, with_input=True, terminal=terminal)
         return get_command_exit_code(context, session)

@@ -201,7 +201,7 @@ async def _check_name_is_app(context: Context, app: str) -> None:
         if service.name == app and is_app_process(service.spec):
             raise FailedPrecondition(
                 f"{app} is a service, but variables belong to its whole application",
-                hint="`swarmctl stack ls` lists the applications",
+                hint="`swarmctl app ls` lists the applications",
             )
         if service.name == app:
             context.output.print_to_stderr(

@@ -22,16 +22,18 @@ from swarmbus.kit.model.one_off_spec import build_one_off_spec
 from swarmbus.kit.model.previous_release.linked_paths import check_nodes_are_upgraded, split_links
 from swarmbus.kit.model.security.admin_only import HOST_ACCESS_ONLY
 from swarmbus.kit.model.security.app_sharing import format_share_command, is_unconfined
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.text import parse_assignments
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import escape_template, is_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.runtime.ids import SystemIds
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
-from swarmbus.operations.one_off_tasks import open_one_off_task
+from swarmbus.operations.one_off_tasks import open_one_off_task, start_detached_task
 from swarmbus.operations.stacks import list_stack_services
 
 
@@ -40,17 +42,7 @@ async def open_one_off_command(
     context: Context, app: str, command: RunCommand, process: str
 ) -> AsyncIterator[ExecSession]:
     """Start a one-off task, and yield the session of the command in it. The task is removed when the context exits."""
-    client = context.client
-    source = choose_source_service(app, await list_stack_services(context, app), process)
-    if is_unconfined(source.spec) and await context.is_operator():
-        raise PermissionDenied(
-            f"service {source.name} has host access: ask an admin to run {format_share_command(app)}"
-        )
-    if is_app_process(source.spec):
-        variables = await fetch_app(client, app)
-        admin_only = await fetch_admin_only(context, [source.spec]) if variables.unapproved else HOST_ACCESS_ONLY
-        spec = render_variables(source.spec, variables, admin_only)
-        source = replace(source, spec=spec)
+    client, source = context.client, await _fetch_source(context, app, process)
     context.output.on_interrupt = "interrupted: the command was not started"
     async with open_one_off_task(context, await plan_one_off_task(context, app, source)) as task_id:
         context.output.on_interrupt = "interrupted: the cluster kills the command if it is still running"
@@ -58,6 +50,39 @@ async def open_one_off_command(
         async with client.exec.open(task_id, act) as session:
             yield session
         context.output.on_interrupt = ""
+
+
+async def start_detached_command(context: Context, app: str, command: RunCommand, process: str) -> str:
+    """Start a command that continues without this client, and return the name under which its logs are."""
+    # A leader of 0.5.0 would remove the task, because no exec session is open.
+    check_nodes_are_upgraded(await context.client.nodes.list(), f"detach a command of {app}")
+    source = await _fetch_source(context, app, process)
+    spec, original = await plan_one_off_task(context, app, source), source.spec.task.container
+    env = parse_assignments((*spec.task.container.env, *map(escape_template, command.env)))
+    spec = replace_container(
+        spec,
+        command=tuple(map(escape_template, build_one_off_command(source.spec, command.argv))),
+        env=tuple(map("=".join, env.items())),
+        dir=command.dir or original.dir,
+        stop_signal=original.stop_signal,
+    )
+    context.output.on_interrupt = f"stopped waiting; see `swarmctl logs {spec.annotations.name}`"
+    await start_detached_task(context, spec)
+    return spec.annotations.name
+
+
+async def _fetch_source(context: Context, app: str, process: str) -> Service:
+    """Return the service to copy, with the application's current variables."""
+    source = choose_source_service(app, await list_stack_services(context, app), process)
+    if is_unconfined(source.spec) and await context.is_operator():
+        raise PermissionDenied(
+            f"service {source.name} has host access: ask an admin to run {format_share_command(app)}"
+        )
+    if not is_app_process(source.spec):
+        return source
+    variables = await fetch_app(context.client, app)
+    admin_only = await fetch_admin_only(context, [source.spec]) if variables.unapproved else HOST_ACCESS_ONLY
+    return replace(source, spec=render_variables(source.spec, variables, admin_only))
 
 
 async def plan_one_off_task(context: Context, app: str, source: Service) -> ServiceSpec:

@@ -138,7 +138,7 @@ def _get_digest(image: str) -> str:
 
 def _build_source_error(app: str, reason: str) -> FailedPrecondition:
     return FailedPrecondition(
-        f"cannot promote {app}: {reason}", hint=f"review `swarmctl stack history {app}`, and deploy {app} again"
+        f"cannot promote {app}: {reason}", hint=f"review `swarmctl history {app}`, and deploy {app} again"
     )
 
 

@@ -62,7 +62,7 @@ async def share_app(deployment: Deployment, app: str) -> bool:
         raise NotFound(f"application {app!r} not found in the cluster")
     if active := [each.number for each in await client.releases.list(app) if each.state.is_active]:
         raise Conflict(
-            f"release {active[-1]} is in progress: try again when `swarmctl stack history {app}` shows its outcome"
+            f"release {active[-1]} is in progress: try again when `swarmctl history {app}` shows its outcome"
         )
     state = await _fetch_state(context, services)
     network = _choose_network(state, app, services)

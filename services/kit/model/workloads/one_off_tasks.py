@@ -15,6 +15,8 @@ from swarmbus.kit.model.syntax.lazy_pattern import compile_lazily
 
 ONE_OFF_LABEL: Final = "swarmbus.run"
 """The label of a one-off service. Its value is the name of the service that it was copied from."""
+DETACHED_LABEL: Final = "swarmctl.detached"
+"""Marks a one-off service whose task runs the command itself, so that it needs no client."""
 IDLE_COMMAND: Final = ("sleep", str(2**31 - 1))
 START_TIMEOUT_S: Final = 900.0
 """How long a node can take to start a one-off task, which includes downloading its image."""
