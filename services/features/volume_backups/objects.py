@@ -22,7 +22,7 @@ PART: Final = ObjectsPart(
         OwnerType(
             kind=POLICIES_KIND,
             noun="a backup policy",
-            hint="use `volume backup` of a current swarmctl, or `db update` for a database",
+            hint="use `swarmctl volume backup VOLUME`, or `swarmctl db update` for a database (version 0.5.0 cannot)",
         ),
     ),
     task_commands=(SAVE, FILL, STORE),

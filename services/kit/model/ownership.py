@@ -27,6 +27,11 @@ def get_owner_id(spec: ServiceSpec) -> ResourceId:
     return ResourceId(spec.annotations.labels.get(OWNER_LABEL, ""))
 
 
+def get_owner_hint(spec: ServiceSpec) -> str:
+    """Return the commands that change an owned service, or an empty string for any other."""
+    return next((owner.hint for owner in list_owner_types() if get_owner_id(spec).startswith(f"{owner.kind}:")), "")
+
+
 def check_direct_edit(old: ServiceSpec | None, new: ServiceSpec) -> None:
     """Raise FailedPrecondition unless a request may store a spec. ``old`` is None for a new service."""
     name, labels = new.annotations.name, new.annotations.labels

@@ -19,6 +19,7 @@ from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework import command_context
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.features.databases.cli.db import COMMANDS
+from swarmbus.features.databases.cli.recovery import _suggest_promotion
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.operator_backups import JobRequest, list_due_job_updates
 from swarmbus.features.databases.core.remote_copies import RemoteCopy, build_copy_tags, parse_copy_tags
@@ -294,3 +295,17 @@ def test_export_file_is_private_and_replaced_only_by_complete_dump(tmp_path: Pat
     with pytest.raises(FailedPrecondition, match="cannot export"):
         cluster.run(partial(export, exit_code=1))
     assert (path.read_text(), path.stat().st_mode & 0o777) == ("dump 0", 0o600)
+
+
+@pytest.mark.parametrize(
+    ("name", "command"),
+    [("prod", "db attach prod APP"), ("copy", "db promote copy"), ("confined", "db connect confined")],
+)
+def test_restore_suggests_only_promotion_that_is_possible(name: str, command: str) -> None:
+    cluster = build_cluster(PROD, COPY, define("confined", is_confined=True))
+    assert f"`swarmctl {command}" in cluster.run(lambda context: _suggest_promotion(context, name, "prod"))
+
+
+def test_rejected_rollback_of_server_names_database_commands() -> None:
+    with pytest.raises(FailedPrecondition, match="swarmctl db update"):
+        build_cluster(PROD).run(lambda context: context.client.services.rollback("prod"))

@@ -13,8 +13,8 @@ from swarmbus.features.volume_backups.core.stored_policies import POLICIES, read
 from swarmbus.features.volume_backups.policies import BackupPolicy, BackupRun, JobOverrides, UpdatePolicyRequest
 from swarmbus.features.volume_backups.spec.options import BackupOptions, build_backup_schedule
 from swarmbus.features.volume_backups.workflows import policies
-from swarmbus.features.volume_backups.workflows.backup import run_backup
-from swarmbus.kit.errors import Conflict, FailedPrecondition
+from swarmbus.features.volume_backups.workflows.backup import get_backup_job, run_backup
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import RemoveServiceRequest, UpdateServiceRequest
 from swarmbus.kit.model.objects import SavedVolume, Secret
 from swarmbus.kit.model.ownership import get_owner_id
@@ -231,3 +231,10 @@ def test_job_gets_owner_if_its_record_exists(swarm):
     swarm.write(record_migration(swarm.state))
     swarm.advance_time(1)
     assert get_owner_id(swarm.service("job").spec)
+
+
+def test_errors_about_job_name_commands_that_work(migrated):
+    with pytest.raises(InvalidArgument, match="swarmctl volume backup"):
+        run_as_admin(migrated, lambda context: context.client.secrets.remove("s3-id"))
+    with pytest.raises(NotFound, match="has no backup job"):
+        run_as_admin(migrated, lambda context: get_backup_job(context, "other"))

@@ -43,6 +43,7 @@ from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import get_tls_secret_names
 from swarmbus.kit.model.networking.port_policies import get_error_page_config_names, get_port_secret_names
 from swarmbus.kit.model.objects import Config, Secret, Service, Task, UpdateStatus, get_spec_stack
+from swarmbus.kit.model.ownership import get_owner_hint
 from swarmbus.kit.model.retained_objects import check_label_change
 from swarmbus.kit.model.security.certificates import find_certificate_problem
 from swarmbus.kit.model.security.secret_fingerprints import without_rejected_fingerprint
@@ -143,6 +144,8 @@ def remove_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT],
         listed = f"{noun} {dependents.names}"
         later = "wait for their update to finish, because a rollback would need it"
         hint = "remove it from them first" if current or volumes else later
+        owners = (get_owner_hint(service.spec) for service in view.services.values() if service.name in current)
+        hint = "; ".join((hint, *sorted(set(owners) - {""})))
         problem = Problem(path=kind.noun, reason=f"is used by {listed}", value=payload.name, hint=hint)
         raise InvalidArgument(str(problem), Details(problems=(problem,), dependents=dependents))
     return RequestResult(ops=tuple(build_remove_op(each) for each in versions), obj=payload)

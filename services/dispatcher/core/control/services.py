@@ -67,7 +67,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_running
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
 from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
-from swarmbus.kit.model.ownership import check_direct_edit, get_owner_id, list_released_owners
+from swarmbus.kit.model.ownership import check_direct_edit, get_owner_hint, get_owner_id, list_released_owners
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.port_protections import (
     DROP_FLAG,
@@ -150,9 +150,10 @@ def update_service(
     service = find_service(view, request.service_id)
     check_version("service", service, request.version)
     if (request.rollback or request.abort) and is_retained(service.spec.annotations):
+        hint = get_owner_hint(service.spec) or "update it to the settings that you want instead"
         raise FailedPrecondition(
             f"cannot roll back service {service.name}, because it is retained, and its earlier spec may use earlier "
-            "data: update it to the settings that you want instead"
+            f"data: {hint}"
         )
     if request.abort:
         check_can_abort(service)

@@ -84,7 +84,7 @@ def _add_setting_flags(parser: CommandParser) -> None:
     parser.add_argument(
         "--backup-to",
         metavar="DESTINATION",
-        help="also copy the backups to s3://HOST/BUCKET or sftp://USER@HOST/DIRECTORY (admins only)",
+        help="also copy the backups to s3://HOST/BUCKET or sftp://USER@HOST/DIRECTORY, or '' to stop (admins only)",
     )
     add_repeatable_flag(
         parser,

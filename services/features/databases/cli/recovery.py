@@ -80,18 +80,25 @@ async def _restore(context: Context, flags: argparse.Namespace) -> None:
         source=flags.name, name=flags.new, at=flags.at, remote=remote, instance=flags.instance or "", stack=flags.stack
     )
     context.output.print_line((await restore_database(context, request)).describe())
-    if remote is None or remote.to == "cluster":
-        hint = await _suggest_promotion(context, flags.new, flags.name)
-    else:
+    if remote is not None and remote.to != "cluster":
         hint = f"it has no remote copy yet: set one with `swarmctl db update {flags.new} --backup-to`"
+    else:
+        hint = await _suggest_promotion(context, flags.new, flags.name)
     context.output.print_to_stderr(hint)
 
 
 async def _suggest_promotion(context: Context, name: str, source: str) -> str:
-    from swarmbus.features.databases.workflows.lifecycle import find_database  # noqa: PLC0415 - slow to import
+    from swarmbus.features.databases.workflows.lifecycle import find_database, get_database  # noqa: PLC0415 - slow to import
 
-    # A stopped source is usually one that was replaced, so no application uses it.
+    if name == source:
+        return f"to give it to an application, run `swarmctl db attach {name} APP`"
     found = await find_database(context, source)
+    if found is not None and (await get_database(context, name)).is_confined > found.is_confined:
+        return (
+            f"to read its rows, run `swarmctl db connect {name}`. It can't replace {source}, which only admins can "
+            "change: for that, ask an admin to repeat this command with another name"
+        )
+    # A stopped source is usually one that was replaced, so no application uses it.
     target = "NAME" if found is None or found.is_stopped else source
     return f"to give its data to the applications of {target}, run `swarmctl db promote {name} --replace {target}`"
 

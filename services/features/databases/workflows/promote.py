@@ -312,7 +312,10 @@ async def _check_candidate(context: Context, candidate: Database, old: Database)
         (candidate.engine is not old.engine, f"it is {candidate.engine}, and {old.name} is {old.engine}"),
         (candidate.stack != old.stack, f"it is not in the same stack as {old.name}"),
         (candidate.is_preview, "it belongs to a preview"),
-        (candidate.is_confined and not old.is_confined, f"it is confined, and {old.name} is not"),
+        (
+            candidate.is_confined and not old.is_confined,
+            f"it is confined, and {old.name} is not: promote a copy that an admin has restored",
+        ),
         (await lifecycle.has_origin(context, candidate.name), "its server has never run"),
         (clients, f"its URL would stop working for {', '.join(clients)}: run `swarmctl db detach` first"),
     )

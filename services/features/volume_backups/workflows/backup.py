@@ -234,7 +234,10 @@ async def get_backup_job(context: Context, name: str, source: str | None = None)
     """Return a volume's default job, or the one that writes to ``source``. Raises NotFound."""
     found = list_volume_jobs(await context.client.services.list(), name)
     if not found:
-        raise NotFound(f"volume {name} has never been backed up: run `swarmctl volume backup {name} --to PLACE`")
+        raise NotFound(
+            f"volume {name} has no backup job: run `swarmctl volume backup {name} --to PLACE`",
+            hint=f"the backups of a removed job remain: see `swarmctl volume restore {name} --from PLACE --as NAME`",
+        )
     if source is None:
         return await choose_job(context, found)
     for job in sorted(found, key=lambda each: is_cluster_job(each.spec)):
