@@ -74,7 +74,7 @@ def assert_only_shop_is_gone(cluster: Cluster, before: set[str]) -> None:
     assert not cluster.run(lambda context: fetch_app(context.client, "shop")).entries
 
 
-def test_one_command_deletes_only_what_application_owns(cluster: Cluster) -> None:
+def test_one_command_deletes_only_objects_of_application(cluster: Cluster) -> None:
     before, printed = list_objects(cluster), remove(cluster)
     assert_only_shop_is_gone(cluster, before)
     assert "database shop_db-old: no backup was found" in printed

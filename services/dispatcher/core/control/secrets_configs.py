@@ -144,8 +144,8 @@ def remove_secret_or_config(view: StoreView, kind: SecretOrConfigKind[PayloadT],
         listed = f"{noun} {dependents.names}"
         later = "wait for their update to finish, because a rollback would need it"
         hint = "remove it from them first" if current or volumes else later
-        owners = (get_owner_hint(service.spec) for service in view.services.values() if service.name in current)
-        hint = "; ".join((hint, *sorted(set(owners) - {""})))
+        commands: set[str] = {get_owner_hint(each.spec) for each in view.services.values() if each.name in current}
+        hint = "; ".join((hint, *sorted(commands - {""})))
         problem = Problem(path=kind.noun, reason=f"is used by {listed}", value=payload.name, hint=hint)
         raise InvalidArgument(str(problem), Details(problems=(problem,), dependents=dependents))
     return RequestResult(ops=tuple(build_remove_op(each) for each in versions), obj=payload)
