@@ -41,7 +41,7 @@ def create_process(cluster: Cluster, name: str, *volumes: str) -> None:
 @pytest.fixture
 def cluster() -> Cluster:
     cluster = build_cluster(SHOP, define("shop_db-old"), define("prod"))
-    create_process(cluster, "shop_web", "shop_files", "shop_shared", "external")
+    create_process(cluster, "shop_web", "shop_files", "shop_media_files", "shop_shared", "external")
     create_process(cluster, "blog_web", "shop_shared", "blog_files")
     create_process(cluster, "gone_web", "shop_eu_files", "shop_unused")
     cluster.run(
@@ -70,7 +70,7 @@ def list_objects(cluster: Cluster) -> set[str]:
 
 def assert_only_shop_is_gone(cluster: Cluster, before: set[str]) -> None:
     others = {name for name in before if not name.startswith("shop_")}
-    assert list_objects(cluster) == others | {"shop_shared", "shop_eu_files"}
+    assert list_objects(cluster) == others | {"shop_shared", "shop_eu_files", "shop_unused"}
     assert not cluster.run(lambda context: fetch_app(context.client, "shop")).entries
 
 
@@ -78,7 +78,7 @@ def test_one_command_deletes_only_objects_of_application(cluster: Cluster) -> No
     before, printed = list_objects(cluster), remove(cluster)
     assert_only_shop_is_gone(cluster, before)
     assert "database shop_db-old: no backup was found" in printed
-    assert "alone: volume external, volume shop_shared" in printed
+    assert "alone: volume external, volume shop_eu_files, volume shop_shared, volume shop_unused" in printed
     assert "stack" not in printed
     with pytest.raises(NotFound):
         remove(cluster)
@@ -110,6 +110,7 @@ def test_backup_is_named_and_its_job_is_removed(cluster: Cluster) -> None:
         ("shop", ADMIN, InvalidArgument),
         ("shop --confirm blog", ADMIN, InvalidArgument),
         ("'' --confirm ''", ADMIN, NotFound),
+        ("shop_eu --confirm shop_eu", ADMIN, NotFound),
         ("shop --confirm shop", OPERATOR, PermissionDenied),
     ],
 )
@@ -126,3 +127,9 @@ def test_database_of_other_application_prevents_removal(cluster: Cluster) -> Non
     with pytest.raises(FailedPrecondition, match="attached to blog_web"):
         remove(cluster)
     assert list_objects(cluster) == before
+
+
+def test_retained_service_prevents_removal(cluster: Cluster) -> None:
+    cluster.create_service(add_labels(build_spec("shop_queue"), {"swarmbus.retained": "true"}))
+    with pytest.raises(FailedPrecondition, match="shop_queue is retained"):
+        remove(cluster)

@@ -142,6 +142,12 @@ def test_invalid_schedule_is_rejected_with_its_line(tmp_path: Path, line: str) -
         load(tmp_path, {"Procfile": f"worker: run\n{line}"})
 
 
+def test_first_procfile_line_with_schedule_does_not_drop_detected_site(tmp_path: Path) -> None:
+    load(tmp_path, {"index.html": ""}, creates=True)
+    with pytest.raises(InvalidArgument, match="has only scheduled lines"):
+        load(tmp_path, {"Procfile": "clean: @daily clean"})
+
+
 def test_printed_stack_file_is_equivalent_to_blueprint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -81,6 +81,16 @@ def test_exported_access_key_is_used_only_for_new_bucket(tmp_path: Path) -> None
         assert read_kit(session.kit).credentials == {name: data.decode() for name, data in stored.items()} == EXPORTED
 
 
+def test_exported_access_key_never_replaces_working_one(tmp_path: Path, probe: AsyncMock) -> None:
+    session = Session(tmp_path)
+    run_async(enable.enable_backups(session, "s3://host/bucket", {}, session.kit, EXPORTED))
+    before, probe.side_effect = list_objects(session.state), FailedPrecondition("access denied")
+    other = dict.fromkeys(EXPORTED, "other")
+    with pytest.raises(FailedPrecondition, match="access denied"):
+        run_async(enable.enable_backups(session, "s3://host/new", dict.fromkeys(EXPORTED, ""), session.kit, other))
+    assert list_objects(session.state) == before
+
+
 def test_sftp_server_gets_no_exported_access_key(tmp_path: Path) -> None:
     session = Session(tmp_path)
     run_async(enable.enable_backups(session, "sftp://me@host/backups", {}, session.kit, EXPORTED))

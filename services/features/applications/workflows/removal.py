@@ -2,7 +2,8 @@
 
 Invariants:
 
-- Only a database of the application's stack, or a volume with its prefix, is deleted, and only if nothing else uses it.
+- Only a database of the application's stack, or a volume with its prefix that it is known to have mounted, is deleted,
+  and only if nothing else uses it. A name alone proves nothing: ``shop_db_data`` can belong to ``shop`` or ``shop_db``.
 - No backup is deleted.
 - The plan follows from what is left, so an interrupted removal can be repeated.
 """
@@ -29,8 +30,11 @@ from swarmbus.kit.model.apps.app import App, AppChange
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
 from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.objects_part import get_data_store_name
+from swarmbus.kit.model.retained_objects import format_removal_hint, is_retained
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
 from swarmbus.kit.model.status.remedy import swarmctl
+from swarmbus.kit.model.storage.app_directories import NAME_SUFFIX, get_app_directory
 from swarmbus.kit.model.storage.local_volumes import (
     VolumeKey,
     can_mount_volume,
@@ -39,7 +43,7 @@ from swarmbus.kit.model.storage.local_volumes import (
 )
 from swarmbus.kit.model.syntax.time_format import format_time_ago
 from swarmbus.operations.admin_only import fetch_admin_only
-from swarmbus.operations.apps import fetch_app, update_app
+from swarmbus.operations.apps import fetch_app, fetch_apps, store_app_change, update_app
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.stacks import list_stack_services
@@ -63,13 +67,17 @@ async def plan_removal(context: Context, app: str) -> RemovalPlan:
     """Return what to delete. Raises NotFound, or the error that would stop the removal halfway. Changes nothing."""
     services, record = await list_stack_services(context, app) if app else (), await fetch_app(context.client, app)
     databases = [database for database in await list_databases(context) if app and database.stack == app]
-    volumes, shared = await _list_volumes(context, app, services)
+    volumes, shared = await _list_volumes(context, app, services, record)
     if services or not (databases or volumes or record.entries):
         await fetch_app_processes(context, app)
     if await context.is_operator():
         admin_only = await fetch_admin_only(context, [service.spec for service in services])
         if any(admin_only.describe(service.spec, is_current=True) for service in services):
             raise PermissionDenied(f"only admins can change {app}: ask an admin")
+    for service in await list_stack_services(context, app, with_retained=True):
+        if is_retained(service.spec.annotations) and not get_data_store_name(service.spec.annotations):
+            hint = format_removal_hint("service", service.spec.annotations)
+            raise FailedPrecondition(f"cannot remove {app}: {service.name} is retained", hint=f"to remove it, {hint}")
     for database in databases:
         await _check_database(context, app, database)
     attached = {attachment.name for service in services for attachment in list_attachments(service.spec)}
@@ -94,25 +102,35 @@ async def _check_database(context: Context, app: str, database: Database) -> Non
 
 
 async def _list_volumes(
-    context: Context, app: str, services: Sequence[Service]
+    context: Context, app: str, services: Sequence[Service], record: App
 ) -> tuple[list[VolumeKey], list[VolumeKey]]:
-    """Return an application's own volumes, and the others that it mounts."""
+    """Return an application's own volumes, and the others that it mounts or that have its prefix."""
     own_ids = {service.id for service in await list_stack_services(context, app, with_one_off=True)}
     others = [
-        service.spec.task
+        service
         for service in await context.client.services.list()
         if service.id not in own_ids and service.spec.task.copies is None
     ]
-    own, shared = [], []
+    stacks = {*map(get_stack_name, others), *await fetch_apps(context.client)}
+    longer_prefixes = tuple(f"{stack}_" for stack in stacks if stack.startswith(f"{app}_"))
+    known = {*record.retained_data, f"{app}_{NAME_SUFFIX}"}
+    own, kept = [], []
     for key in sorted({get_volume_key(volume.held) for volume in await list_local_volumes(context.client)}):
-        is_mounted = any(can_mount_volume(service.spec.task, key) for service in services)
-        # An unused volume shop_eu_files can be that of a removed application shop_eu.
-        is_named = key.name.startswith(f"{app}_") if is_mounted else key.name.rpartition("_")[0] == app != ""
-        if is_named and not any(can_mount_volume(task, key) for task in others):
+        is_mounted = key.name in known or any(can_mount_volume(service.spec.task, key) for service in services)
+        is_named = key.name.startswith(f"{app}_") and not key.name.startswith(longer_prefixes)
+        is_shared = any(can_mount_volume(service.spec.task, key) for service in others)
+        if is_mounted and is_named and not is_shared:
             own.append(key)
-        elif is_mounted:
-            shared.append(key)
-    return own, shared
+        elif is_mounted or (is_named and not is_shared):
+            kept.append(key)
+    return own, kept
+
+
+async def remember_volumes(context: Context, plan: RemovalPlan) -> None:
+    """Let a repeated removal find the volumes after the services are gone. Without a record, it lists them as kept."""
+    if plan.record.entries:
+        names = {*plan.record.retained_data, *(key.name for key in plan.volumes)}
+        await store_app_change(context.client, plan.app, AppChange(retained_data=tuple(sorted(names))))
 
 
 def _list_own_policies(plan: RemovalPlan) -> list[StoredPolicy]:
@@ -136,7 +154,7 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
         restore = ("volume restore", get_volume_reference_names(key)[1], "--as", key.name)
         yield f"files in {key.name}: {_describe_backup(plan, key, restore, '--secret', now)}"
     if plan.kept:
-        yield f"not deleted, because they don't belong to {app} alone: {', '.join(plan.kept)}"
+        yield f"not deleted, because they may not belong to {app} alone: {', '.join(plan.kept)}"
 
 
 def _describe_backup(plan: RemovalPlan, key: VolumeKey, restore: Sequence[str], secret_flag: str, now: float) -> str:
@@ -163,10 +181,11 @@ async def remove_data(context: Context, plan: RemovalPlan) -> None:
             await removal.remove_database(context, database.name, force=True)
     for stored in _list_own_policies(plan):
         await remove_service_if_exists(context.client, stored.job)
-    # A process can write its first file as it stops.
-    for key in (await _list_volumes(context, plan.app, plan.services))[0]:
-        note(f"deleting the files in {key.name}")
-        await removal.remove_volume(context, key.name, key.engine)
+    directories = {get_app_directory(service.spec.task) for service in plan.services}
+    for key in (await _list_volumes(context, plan.app, plan.services, plan.record))[0]:
+        if key in plan.volumes or key.name in directories:  # A process can write its first file as it stops.
+            note(f"deleting the files in {key.name}")
+            await removal.remove_volume(context, key.name, key.engine)
     await _remove_certificates(context, (name for x in plan.services for name in get_acme_hosts_by_secret(x.spec)))
     if (await fetch_app(context.client, plan.app)).entries:
         await update_app(context.client, plan.app, lambda old: AppChange(remove=tuple(old.entries.values())))

@@ -47,7 +47,7 @@ _HEADLINES: Final[dict[str, str]] = {
         "--backup-secret",
         metavar="VARIABLE=SECRET",
         help="pass a secret as a credential for the destination, such as AWS_ACCESS_KEY_ID=s3-id (repeatable); "
-        "for a new bucket, the default is the access key in your AWS_* variables",
+        "the first time, the default is the access key in your AWS_* variables",
     ),
     boolean_flag("-d", "--detach", help="don't wait for the first complete copy"),
     argument("--timeout", metavar="DURATION", help="maximum time to wait for the first copy (default: none)"),

@@ -61,7 +61,7 @@ async def enable_backups(
 ) -> None:
     """Test a destination, write the kit, and start or change the backups. Raises a SwarmError.
 
-    Without ``to``, the destination stays. ``secrets`` has the names of the credentials' secrets, by variable. A new
+    Without ``to``, the destination stays. ``secrets`` has the names of the credentials' secrets, by variable. The first
     bucket without any gets those in ``environment``.
     """
     to, existing = None if to is None else _parse_destination(to), find_existing_kit(kit_path)
@@ -70,9 +70,11 @@ async def enable_backups(
         if known is None:
             raise InvalidArgument.at("DESTINATION", "is required the first time", hint=_DESTINATION_HINT)
         to = known.to
+    # The secrets for exported values have fixed names, so they must not be those of working backups.
+    is_first = not secrets and (known is None or (known.to != to and not known.secrets))
     secrets = _merge_secrets(known, to, secrets)
     credentials, before = await fetch_credentials(context, secrets), await fetch_report(context)
-    exported = {} if secrets or (known and known.to == to) else _read_exported_credentials(to, environment)
+    exported = _read_exported_credentials(to, environment) if is_first else {}
     secrets |= {variable: format_credential_secret_name(variable) for variable in exported}
     credentials |= exported
     key = _choose_key(known, await fetch_master_key(context), existing, to)

@@ -33,6 +33,7 @@ async def _remove_app(context: Context, flags: argparse.Namespace) -> CommandExi
         output.print_to_stderr(f"  {line}")
     context.confirm_name(app, flags.confirm)
     output.on_interrupt = f"interrupted: to finish, run `swarmctl app rm {app}` again"
+    await removal.remember_volumes(context, plan)
     with suppress(NotFound):
         if outcome := await remove_stack(context, app, is_quiet=True):
             return outcome

@@ -13,7 +13,13 @@ from msgspec.structs import replace
 from swarmbus.features.applications.core.build_hints import hints_for_app
 from swarmbus.features.applications.detection.manifests.reader import read_app_manifest
 from swarmbus.features.applications.detection.manifests.unsupported import warn_about_unsupported_manifests
-from swarmbus.features.applications.detection.procfile import PROCFILE, find_packages_process, render_stack_file
+from swarmbus.features.applications.detection.procfile import (
+    PROCFILE,
+    WEB,
+    find_packages_process,
+    read_scheduled_processes,
+    render_stack_file,
+)
 from swarmbus.features.applications.special_variables import PYTHON_PACKAGE_CHANGES, RELEASE_COMMAND
 from swarmbus.features.applications.workflows.source.app_detection import (
     AppDefinition,
@@ -74,6 +80,11 @@ async def find_stack_file(
         context.output.print_to_stderr(warning)
     name = name or require_stack_name(directory)
     existing = () if is_offline else await list_stack_services(context, name)
+    scheduled = await asyncio.to_thread(read_scheduled_processes, directory)
+    has_site = any(each.name == f"{name}_{WEB}" for each in existing)
+    if found and scheduled and has_site and found.programs.keys() <= {RELEASE, *scheduled}:
+        hint = f"add the line `{WEB}: COMMAND`, because a {PROCFILE} replaces the detected command"
+        raise InvalidArgument.at(PROCFILE, f"has only scheduled lines, but {name} has a {WEB} process", hint=hint)
     if retained := await asyncio.to_thread(find_packages_process, directory, name, [each.spec for each in existing]):
         found = AppDefinition(PROCFILE, "", {**(found.programs if found else {}), **retained})
     # A Procfile that already runs as native processes keeps doing so, because the nodes may have its language.
