@@ -260,7 +260,7 @@ DATA_SAFETY = (
     _bug(
         "databases/workflows/upgrade.py",
         "an upgrade promotes an outdated copy",
-        "return is_same and current is not None and current.is_stopped",
+        "return is_same and definitions.is_scaled_down(server)",
         "return True",
         "shell/databases/test_data_safeguards.py::test_resumed_upgrade_rejects_copy_when_original_has_run_since",
     ),
