@@ -144,7 +144,7 @@ def test_backup_update_preserves_changes_made_before_job_had_record(served: Serv
         task=replace(task, container=replace(task.container, env=("GOMAXPROCS=1",))),
     )
     store_without_record(served, spec)
-    back_up(capsys, "--to s3://host/bucket --schedule '0 3 * * *'")
+    back_up(capsys, "--to s3://host/bucket")
     updated = job(served).spec
     assert (updated.mode, updated.task.force_update) == (spec.mode, task.force_update + 1)
     assert [each.partition("=")[0] for each in updated.task.container.env] == ["GOMAXPROCS", REQUEST]
