@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.shell.requests import RequestProcessor
-from swarmbus.features.databases.core.admission import DatabaseUpdate, list_visible_records
+from swarmbus.features.databases.core.admission import DatabaseUpdate, has_hidden_clients, list_visible_records
 from swarmbus.features.databases.messages import (
     LIST_DATABASES,
     UPDATE_DATABASE,
@@ -23,7 +23,10 @@ def register_handlers(requests: RequestProcessor) -> None:
 
     async def list_databases(context: Context, request: ListDatabasesRequest) -> DatabaseList:
         await requests.readable(stale=False, remaining_s=context.remaining_s)
-        return DatabaseList(records=list_visible_records(state, request.name, find_user(state, context.caller.addr)))
+        user = find_user(state, context.caller.addr)
+        records = list_visible_records(state, request.name, user)
+        is_hidden = any(has_hidden_clients(state, record.spec, user) for record in records if request.name)
+        return DatabaseList(records=records, has_hidden_clients=is_hidden)
 
     async def update_database(context: Context, request: UpdateDatabaseRequest) -> Empty:
         server_id = ServiceId(requests.runtime.ids.new("service"))

@@ -18,6 +18,8 @@ class ListDatabasesRequest(Value, frozen=True, kw_only=True):
 
 class DatabaseList(Value, frozen=True, kw_only=True):
     records: tuple[DatabaseRecord, ...] = ()
+    has_hidden_clients: bool = False
+    """Whether the requested database is attached to a service or an application that the user can't see."""
 
 
 class UpdateDatabaseRequest(Order, frozen=True, kw_only=True):
@@ -37,7 +39,7 @@ class UpdateDatabaseRequest(Order, frozen=True, kw_only=True):
     periods: tuple[tuple[float, float], ...] = ()
     """The restorable periods of an archive whose archiver is about to stop."""
     starts_removal: bool = False
-    """Stops both services for good, and lets the caller remove them and their volumes."""
+    """Stops both services permanently, and lets the caller remove them and their volumes."""
     lost_services: tuple[Service, ...] = ()
     """In an admin's recovery, the saved server and archiver, whose IDs the services get.
 

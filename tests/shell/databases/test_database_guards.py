@@ -42,18 +42,23 @@ from swarmbus.features.databases.workflows.archiver_moves import (
     ArchiveSwitch,
     MoveCheckpoint,
 )
+from swarmbus.features.databases.workflows.attachments import attach_database
 from swarmbus.features.databases.workflows.operator_backups import UPDATE_JOB
 from swarmbus.features.volume_backups.core.stored_policies import read_policy
-from swarmbus.kit.errors import FailedPrecondition, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError
 from swarmbus.kit.messages.control import CallerInfo
+from swarmbus.kit.model.apps.app import AppChange, AttachmentRequest
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.spec_edits import replace_container, replace_task
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.stack_expiry import StackEnd, parse_expiry_record
+from swarmbus.operations.apps import store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import record_expiry
 from swarmbus.operations.stored.kinds import Journal
 from tests.shell.databases.test_database_operations import CASES, MEMBERS, POSITION, Cluster, Step, convert
 from tests.shell.databases.test_database_operations import replace_programs as replace_programs
+from tests.support.components.user_requests import build_spec
 from tests.support.simulated.backup_policies import list_database_jobs
 from tests.unit.databases import test_database_safeguards as safeguards
 
@@ -309,3 +314,22 @@ def test_restore_suggests_only_promotion_that_is_possible(name: str, command: st
 def test_rejected_rollback_of_server_names_database_commands() -> None:
     with pytest.raises(FailedPrecondition, match="swarmctl db update"):
         build_cluster(PROD).run(lambda context: context.client.services.rollback("prod"))
+
+
+@pytest.mark.parametrize("is_deployed", [True, False])
+@pytest.mark.parametrize(
+    "command", ["rm shop_db --force --confirm shop_db", "promote shop_db --replace shop_old -f", "rotate shop_db"]
+)
+def test_operator_cannot_cut_off_client_in_hidden_stack(command: str, is_deployed: bool) -> None:
+    cluster = build_cluster(*(define(name, is_confined=True) for name in ("shop_db", "shop_old")))
+    if is_deployed:
+        spec = replace_container(build_spec("bank_web"), image="", command=("run",))
+        cluster.create_service(replace_task(spec, driver="process"))
+        cluster.run(lambda context: attach_database(context, "shop_db", "bank_web"))
+    else:
+        change = AppChange(put=(AttachmentRequest(noun="database", name="shop_db", prefix=""),))
+        cluster.run(lambda context: store_app_change(context.client, "bank", change))
+    before = cluster.databases
+    with pytest.raises(PermissionDenied, match="attached to an application that you can't access"):
+        cluster.run(to_step(command), caller=OPERATOR, stacks=OPERATOR.stacks)
+    assert cluster.databases == before

@@ -105,7 +105,7 @@ class Cluster(MemorySwarm):
         self.report_volumes(volume.node_id, self.held[volume.node_id].pop(get_volume_key(volume.held)))
         self.settle()
 
-    def run(self, *steps: Step, caller: control.CallerInfo = ADMIN) -> Any:
+    def run(self, *steps: Step, caller: control.CallerInfo = ADMIN, stacks: tuple[str, ...] = ()) -> Any:
         """Return the result of the last step. The leader checks the caller's permissions only for a record."""
         results = [None]
 
@@ -127,7 +127,7 @@ class Cluster(MemorySwarm):
                 results.extend([await step(Context(client, CallbackReporter(None), clock)) for step in steps])
             await bus.close()
 
-        user = User(name="olga", role=caller.role, public_key=b"", ends_at=inf)
+        user = User(name="olga", role=caller.role, public_key=b"", ends_at=inf, stacks=stacks)
         with (
             patch.object(simulated_control._Leader, "request_volume_removal", self._remove_volume, create=True),
             patch.object(handlers, "find_user", return_value=None if caller.role is UserRole.ADMIN else user),

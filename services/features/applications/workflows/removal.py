@@ -4,7 +4,7 @@ Invariants:
 
 - Only a database of the application's stack, or a volume with its prefix that it is known to have mounted, is deleted,
   and only if nothing else uses it. A name alone proves nothing: ``shop_db_data`` can belong to ``shop`` or ``shop_db``.
-- No backup is deleted.
+- No backup outside those volumes is deleted.
 - The plan follows from what is left, so an interrupted removal can be repeated.
 """
 
@@ -18,7 +18,7 @@ from swarmbus.features.applications.workflows.app_lookup import fetch_app_proces
 from swarmbus.features.databases.core.history import get_backed_up_volume
 from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.workflows import removal
-from swarmbus.features.databases.workflows.attached import fetch_requests, list_attached
+from swarmbus.features.databases.workflows.attached import list_attached
 from swarmbus.features.databases.workflows.lifecycle import list_databases
 from swarmbus.features.databases.workflows.operations import check_idle
 from swarmbus.features.volume_backups.core.status import latest_backup_time
@@ -92,8 +92,8 @@ async def plan_removal(context: Context, app: str) -> RemovalPlan:
 async def _check_database(context: Context, app: str, database: Database) -> None:
     await check_idle(context, database.name)
     others = [service for service in await context.client.services.list() if get_stack_name(service) != app]
-    requests = {stack: own for stack, own in (await fetch_requests(context)).items() if stack != app}
-    if users := list_attached(database, others, requests):
+    apps = {name: record for name, record in (await fetch_apps(context.client)).items() if name != app}
+    if users := list_attached(database, others, apps):
         raise FailedPrecondition(
             f"cannot remove {app}: its database {database.name} is attached to {', '.join(users)}",
             hint=f"run `swarmctl db detach {database.name} APP` first",
@@ -160,7 +160,7 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
 def _describe_backup(plan: RemovalPlan, key: VolumeKey, restore: Sequence[str], secret_flag: str, now: float) -> str:
     copies = [stored for stored in plan.policies if stored.policy.volume == key and latest_backup_time(stored.job)]
     if not copies:
-        return "no backup was found, so this data is lost for good"
+        return "no backup was found, so this data is permanently lost"
     newest = max(copies, key=lambda stored: latest_backup_time(stored.job))
     source = ["--from", CLUSTER_DESTINATION if newest.policy.is_cluster else newest.policy.to]
     for variable, secret in newest.policy.secrets.items():

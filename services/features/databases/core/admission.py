@@ -19,11 +19,13 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_by_name
 from swarmbus.dispatcher.core.base.results import RequestResult
+from swarmbus.dispatcher.core.control.apps import list_apps
 from swarmbus.dispatcher.core.control.services import create_service, update_service
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.dispatcher.core.permissions.operator_volumes import build_operator_record
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
 from swarmbus.features.databases.core import definitions, derivation, history, label_records, rotation, specs, stored
+from swarmbus.features.databases.core.attaching import list_requesting_stacks
 from swarmbus.features.databases.messages import UpdateDatabaseRequest
 from swarmbus.features.databases.records import Database, DatabaseRecord, EmptyOrigin, Status, UpgradeOrigin
 from swarmbus.kit.errors import AlreadyExists, Conflict, FailedPrecondition, InvalidArgument, PermissionDenied, reject
@@ -31,7 +33,7 @@ from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceReq
 from swarmbus.kit.messages.store import RaftStatus
 from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.networking.network_drivers import is_overlay
-from swarmbus.kit.model.objects import Network, Secret, Service
+from swarmbus.kit.model.objects import Network, Secret, Service, get_stack_name
 from swarmbus.kit.model.ownership import OWNER_LABEL, get_owner_id
 from swarmbus.kit.model.port_protections import keep_protections
 from swarmbus.kit.model.security.users import User, UserRole
@@ -56,6 +58,12 @@ def list_visible_records(state: StoreState, name: str, user: User | None) -> tup
             database = replace(database, remote_backup=definitions.HIDDEN_DESTINATION)
         records.append(replace(record, spec=database))
     return tuple(sorted(records, key=lambda record: record.spec.name))
+
+
+def has_hidden_clients(state: StoreState, database: Database, user: User | None) -> bool:
+    stacks = set(map(get_stack_name, definitions.list_attached_services(state.services.values(), database)))
+    stacks.update(list_requesting_stacks(list_apps(state, "", None).apps, database))
+    return user is not None and not all(may_access_stack(stack, user.stacks) for stack in stacks)
 
 
 def _has_access(user: User | None, database: Database) -> bool:

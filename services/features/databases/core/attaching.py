@@ -24,7 +24,7 @@ from swarmbus.features.databases.core.specs import build_attachment
 from swarmbus.features.databases.core.variable_templates import check_templates
 from swarmbus.features.databases.records import Database
 from swarmbus.kit.errors import FailedPrecondition, NotFound, PermissionDenied
-from swarmbus.kit.model.apps.app import AttachmentRequest
+from swarmbus.kit.model.apps.app import App, AttachmentRequest
 from swarmbus.kit.model.attachments import ATTACHMENTS, Attachment, list_attachments, without_attachments
 from swarmbus.kit.model.ids import NetworkId, SecretId
 from swarmbus.kit.model.networking.network_drivers import OVERLAY_REQUIREMENTS
@@ -314,3 +314,12 @@ def add_attachment(
         networks = (*networks, NetworkAttachmentConfig(target=NetworkId(network)))
     task = replace(spec.task, container=container, networks=networks)
     return ATTACHMENTS.write(replace(spec, task=task), (*earlier, attachment))
+
+
+def list_requesting_stacks(apps: Mapping[str, App], database: Database) -> list[str]:
+    """Omit the applications that ``stack rm`` has removed. If one is deployed again, its services show its databases."""
+    return [
+        name
+        for name, app in apps.items()
+        if not app.retained_data and any((each.noun, each.name) == (NOUN, database.name) for each in app.attachments)
+    ]

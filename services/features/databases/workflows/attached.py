@@ -1,27 +1,28 @@
-"""Lists what a database is attached to, for ``db ls`` and ``db rm``."""
+"""Lists what a database is attached to, and checks that a user can see all of it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
+from swarmbus.client.client import call_method
+from swarmbus.features.databases.core.attaching import list_requesting_stacks
 from swarmbus.features.databases.core.declarations import NOUN
 from swarmbus.features.databases.core.definitions import list_attached_services
+from swarmbus.features.databases.messages import LIST_DATABASES, ListDatabasesRequest
 from swarmbus.features.databases.records import Database
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied
-from swarmbus.kit.model.apps.app import AppChange, AttachmentRequest
+from swarmbus.kit.model.apps.app import App, AppChange
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.operations.apps import fetch_apps, store_app_change
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_services
 
-Requests = Mapping[str, Sequence[AttachmentRequest]]
-"""The attachment requests of each stack."""
 
-
-async def fetch_requests(context: Context) -> Requests:
-    """Omit the applications that ``stack rm`` has removed. If one is deployed again, its services show its databases."""
-    return {name: app.attachments for name, app in (await fetch_apps(context.client)).items() if not app.retained_data}
+async def check_clients_are_visible(context: Context, name: str) -> None:
+    """Call this before a change that cuts off a database's clients, because a user's lists omit other users' stacks."""
+    if (await call_method(context.client, LIST_DATABASES, ListDatabasesRequest(name=name))).has_hidden_clients:
+        raise PermissionDenied(f"database {name} is attached to an application that you can't access: ask an admin")
 
 
 async def detach_from_removed_apps(context: Context, database: str) -> None:
@@ -33,8 +34,8 @@ async def detach_from_removed_apps(context: Context, database: str) -> None:
                 await store_app_change(context.client, name, AppChange(remove=requests))
 
 
-def list_attached(database: Database, services: Iterable[Service], requests: Requests) -> tuple[str, ...]:
+def list_attached(database: Database, services: Iterable[Service], apps: Mapping[str, App]) -> tuple[str, ...]:
     """Return the names of the services that use a database, and of the applications whose next deployment will."""
     users = list_attached_services(services, database)
-    stacks = {stack for stack, own in requests.items() if any((x.noun, x.name) == (NOUN, database.name) for x in own)}
+    stacks = set(list_requesting_stacks(apps, database))
     return (*(each.name for each in users), *sorted(stacks - set(map(get_stack_name, users))))

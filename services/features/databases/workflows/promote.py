@@ -23,6 +23,7 @@ from swarmbus.features.databases.core import definitions, history, specs
 from swarmbus.features.databases.core.inheritance import describe_promotion, inherit_settings
 from swarmbus.features.databases.records import Database, Operation, Unfinished
 from swarmbus.features.databases.workflows import lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows.attached import check_clients_are_visible
 from swarmbus.features.databases.workflows.differences import print_differences
 from swarmbus.features.databases.workflows.expiry import is_expiring, remove_expiry
 from swarmbus.features.databases.workflows.management import finish_change, finish_conversion
@@ -306,6 +307,7 @@ async def choose_unused_name(context: Context, source: Database, suffix: str) ->
 
 
 async def _check_candidate(context: Context, candidate: Database, old: Database) -> None:
+    await check_clients_are_visible(context, candidate.name)
     services = await context.client.services.list()
     clients = [each.name for each in definitions.list_attached_services(services, candidate)]
     reasons: Iterable[tuple[object, str]] = (

@@ -17,7 +17,11 @@ from msgspec.structs import replace
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.records import MEMBER_LABEL, Database, Instance
 from swarmbus.features.databases.workflows import lifecycle, operations
-from swarmbus.features.databases.workflows.attached import detach_from_removed_apps, fetch_requests, list_attached
+from swarmbus.features.databases.workflows.attached import (
+    check_clients_are_visible,
+    detach_from_removed_apps,
+    list_attached,
+)
 from swarmbus.features.databases.workflows.downloads import cancel_download, remove_download
 from swarmbus.features.databases.workflows.expiry import remove_expiry
 from swarmbus.features.databases.workflows.records import fetch_records, find_record, update_record
@@ -38,6 +42,7 @@ from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.polling import Poll, retry
 from swarmbus.operations.admin_only import fetch_admin_only
+from swarmbus.operations.apps import fetch_apps
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
 from swarmbus.operations.stored.kinds import Journal, OperationKind, report_warning
@@ -53,7 +58,8 @@ REPORT_WAIT_S: Final = 10.0
 async def check_removal(context: Context, database: Database, *, force: bool = False) -> None:
     """Raise FailedPrecondition if a service needs a database. With ``force``, attached services don't count."""
     name, services = database.name, await context.client.services.list()
-    attached = list_attached(database, services, await fetch_requests(context))
+    await check_clients_are_visible(context, name)
+    attached = list_attached(database, services, await fetch_apps(context.client))
     if attached and not force:
         raise FailedPrecondition(
             f"cannot remove database {name}: it is attached to {', '.join(attached)}",

@@ -19,6 +19,7 @@ from swarmbus.features.databases.core import definitions, rotation, specs
 from swarmbus.features.databases.core.logins import PASSWORD_LENGTHS, SECOND_LOGIN, choose_login, hash_password
 from swarmbus.features.databases.records import APP_ROLE, MEMBERS, Database, Engine
 from swarmbus.features.databases.workflows import lifecycle
+from swarmbus.features.databases.workflows.attached import check_clients_are_visible
 from swarmbus.features.databases.workflows.configuration import reconfigure, restore_configuration
 from swarmbus.features.databases.workflows.management import fetch_password, get_role
 from swarmbus.features.databases.workflows.operations import abandon_on_failure
@@ -101,6 +102,7 @@ async def _check_server(context: Context, database: Database) -> None:
     name = database.name
     if database.is_preview:
         raise FailedPrecondition(f"database {name} belongs to a preview: use `swarmctl secret rotate`")
+    await check_clients_are_visible(context, name)
     await lifecycle.find_server_task(context, database)
     if database.instance.generation and len(await lifecycle.list_members(context, database)) < MEMBERS:
         raise FailedPrecondition(f"database {name} lacks a member: run `swarmctl why {name}`")

@@ -24,13 +24,14 @@ from swarmbus.features.databases.task_contract import (
     ArchiveSummary,
     Period,
 )
-from swarmbus.features.databases.workflows.attached import Requests, fetch_requests, list_attached
+from swarmbus.features.databases.workflows.attached import list_attached
 from swarmbus.features.databases.workflows.records import fetch_records
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks, find_update, get_locked_versions
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.task_reports import TaskReport
 from swarmbus.kit.messages.volumes import BACKUP_UNREACHABLE, LocalVolumeEntry
+from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_serving
 from swarmbus.kit.model.objects import Node, Service, Task
@@ -40,6 +41,7 @@ from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.stored_operations import StoredOperation
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
+from swarmbus.operations.apps import fetch_apps
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 
@@ -110,7 +112,7 @@ class _Cluster(Value, frozen=True, kw_only=True):
     """The lease holder of each highly available database that isn't stopped."""
     now: float
     issues: Sequence[Issue]
-    requests: Requests
+    apps: Mapping[str, App]
     locks: StoredLocks = {}
     operations: Sequence[StoredOperation] = ()
 
@@ -145,7 +147,7 @@ async def fetch_statuses(context: Context, name: str = "") -> tuple[DatabaseStat
         holders=holders,
         now=await fetch_cluster_time(context) if holders else 0.0,
         issues=await client.issues.list(),
-        requests=await fetch_requests(context),
+        apps=await fetch_apps(context.client),
         locks=await fetch_stored_locks(context),
         operations=await context.client.operations.list(),
     )
@@ -177,7 +179,7 @@ def _build_status(cluster: _Cluster, server: Service, record: DatabaseRecord) ->
         size_bytes=int(size)
         if size.isascii() and size.isdecimal() and len(size) < 19
         else (data.volume.held.size_bytes if data else 0),
-        attached=list_attached(database, cluster.services, cluster.requests),
+        attached=list_attached(database, cluster.services, cluster.apps),
         archive_node="" if archive is None else get_node_display_name(archive.volume.node_id, cluster.nodes),
         restorable=_list_periods(cluster, database, summary.periods),
         archive_size_bytes=summary.size_bytes,
