@@ -120,12 +120,12 @@ class Program(StrEnum):
     The dump is complete only if the exit code is 0. Valkey writes an RDB file, and takes no argument.
     """
     IMPORT = "import"
-    """In the server's task: fills an empty PostgreSQL database, and prints an ``ImportResult`` as JSON.
+    """In the server's task: fills a PostgreSQL database, and prints an ``ImportResult`` as JSON.
 
     Standard input has either a ``postgres://`` URL, or the output of pg_dump (plain, custom, or tar, and optionally
     gzipped). The next argument is an optional locale, such as ``en-US`` or ``C``, that replaces the source's unless it
     is empty. ``ImportOptions`` can follow as JSON. Progress goes to standard error. After a failure, the database is
-    still empty.
+    unchanged.
     """
     SWITCH_OVER = "switch-over"
     """In the primary's task: hands over to the slot in the next argument, or to any standby, and prints that slot.
@@ -210,6 +210,8 @@ class ImportOptions(Value, frozen=True, kw_only=True):
     excluded_tables: tuple[str, ...] = ()
     excluded_extensions: tuple[str, ...] = ()
     excluded_objects: tuple[str, ...] = ()
+    replaces: bool = False
+    """Whether the database may have data, which the import then drops."""
 
 
 class ImportedTable(Value, frozen=True, kw_only=True):
@@ -226,6 +228,8 @@ class ImportResult(Value, frozen=True, kw_only=True):
     """The ICU locale that sorts text, such as ``en-US``. Empty if text is sorted by code point."""
     warnings: tuple[str, ...] = ()
     """What the import omitted or couldn't determine, to show to the user."""
+    loaded_at: float = 0.0
+    """A Unix time shortly before the imported data took effect."""
 
 
 class Period(Value, frozen=True, kw_only=True):

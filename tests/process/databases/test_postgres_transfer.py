@@ -109,7 +109,14 @@ def clear(server: DatabaseServer) -> DatabaseServer:
 
 @pytest.mark.parametrize(
     ("options", "knows_locale"),
-    [("url", True), ("-Fc", True), ("-Ft", True), ("--create", True), ("", False), ("--rows-per-insert=7", False)],
+    [
+        ("url", True),
+        ("-Fc", True),
+        ("-Ft", True),
+        ("--create --clean --if-exists", True),
+        ("", False),
+        ("--clean --rows-per-insert=7", False),
+    ],
 )
 def test_import_copies_everything(
     source: DatabaseServer, target: DatabaseServer, options: str, knows_locale: bool
@@ -131,6 +138,17 @@ def test_import_copies_everything(
     assert target.query(names) == source.query(names)
     assert target.query(DATABASES) == "app postgres"
     assert "is not empty (it has " in target.fail_program("import", stdin=data)[1]
+
+
+def test_import_replaces_data_only_with_complete_source(source: DatabaseServer, target: DatabaseServer) -> None:
+    target.query("create table mine as select 1 as id")
+    options, data = ("", '{"replaces": true}'), dump(source, "--clean --if-exists")
+    assert "has no tables" in target.fail_program("import", *options, stdin=as_dump(""))[1]
+    assert "truncated" in target.fail_program("import", *options, stdin=data[: len(data) // 2])[1]
+    assert target.query("select id from mine") == "1"
+    assert {each.name: each.rows for each in import_into(target, data, *options).tables} == ROWS
+    assert target.query("select to_regclass('mine') is null") == "t"
+    assert target.query(DATABASES) == "app postgres"
 
 
 def test_import_compares_rows_of_one_snapshot_while_source_changes(

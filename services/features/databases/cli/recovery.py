@@ -17,6 +17,7 @@ from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
     CommandParser,
     UsageError,
+    add_boolean_flag,
     add_repeatable_flag,
     argument,
     boolean_flag,
@@ -26,6 +27,7 @@ from swarmbus.features.databases.records import RemoteBackup
 from swarmbus.features.databases.task_contract import DumpFormat, ImportOptions
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
+from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.text import format_count
@@ -248,7 +250,8 @@ async def _write_chunks(chunks: AsyncGenerator[bytes], file: IO[bytes]) -> int:
 
 
 def _add_import_arguments(parser: CommandParser) -> None:
-    parser.add_argument("name", metavar="NAME", help="name of the database, which must be empty")
+    parser.add_argument("name", metavar="NAME", help="name of the database")
+    add_boolean_flag(parser, "--replace", help="drop the data that it has, which its backups keep for a time")
     parser.add_argument(
         "--from-file",
         metavar="FILE",
@@ -274,7 +277,7 @@ def _add_import_arguments(parser: CommandParser) -> None:
         add_repeatable_flag(parser, flag, metavar=metavar, help=text)
 
 
-@declare_command("import", "fill an empty database from a dump, a URL, or a service", _add_import_arguments)
+@declare_command("import", "fill a database from a dump, a URL, or a service", _add_import_arguments)
 async def _import(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.databases.workflows.transfer import dump_service, import_database  # noqa: PLC0415 - slow to import
 
@@ -295,6 +298,7 @@ async def _import(context: Context, flags: argparse.Namespace) -> None:
         excluded_tables=tuple(flags.exclude_table),
         excluded_extensions=tuple(flags.exclude_extension),
         excluded_objects=tuple(flags.exclude_object),
+        replaces=flags.replace,
     )
     result = await import_database(context, flags.name, source, locale=flags.locale or "", options=options)
     context.output.print_warnings(result.warnings)
@@ -308,6 +312,9 @@ async def _import(context: Context, flags: argparse.Namespace) -> None:
     context.output.print_line(
         f"imported {rows} in {format_count(len(result.tables), 'table')}, the same as in the source"
     )
+    if flags.replace:
+        restore = swarmctl("db restore", flags.name, "--at", format_timestamp(result.loaded_at))
+        context.output.print_to_stderr(f"to get a copy of the previous data, run {restore}")
 
 
 def _open_input(flags: argparse.Namespace) -> AsyncGenerator[bytes]:

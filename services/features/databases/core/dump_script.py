@@ -33,6 +33,8 @@ _SETTING: Final = re.compile(
 _ENTRY: Final = re.compile(
     rb"-- (?:Data for |Statistics for )?Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: ?(.*?)(?:; Tablespace:.*)?"
 )
+_CLEANUP: Final = re.compile(rb"DROP |ALTER .* DROP |CREATE OR REPLACE VIEW |SELECT pg_catalog\.lo_unlink\(", re.DOTALL)
+"""Matches what ``pg_dump --clean`` writes before the first object. The view is a stub that ends a dependency."""
 _ONE_NAME: Final = re.compile(rb'"(?:[^"]|"")+"|[^\s".;(,]+')
 _PARTS: Final = {b"name": _NAME, b"role": b"(?:%b)" % _ONE_NAME.pattern, b"words": rb"""(?:"[^"]*"|[^'"])*?"""}
 _TABLE: Final = re.compile(
@@ -127,8 +129,10 @@ class DumpScript:
         self._entry = Entry()
 
     def __iter__(self) -> Iterator[Statement]:
-        """Like ``read_statements``, with the kind and the object of each."""
-        return (Statement(text, classify_statement(text), self._entry) for text in self.read_statements())
+        """Like ``read_statements``, with the kind and the object of each. An import has nothing to clean up."""
+        for text in self.read_statements():
+            if self._entry.type or not _CLEANUP.match(text):
+                yield Statement(text, classify_statement(text), self._entry)
 
     def read_statements(self) -> Iterator[bytes]:
         """Yield each statement and meta-command. After a COPY, the caller must consume ``read_copy_data``.

@@ -136,13 +136,19 @@ async def resolve_source(context: Context, request: SourceRequest) -> RestoreSou
     return replace(found, is_confined=found.is_confined or (source is not None and source.is_confined))
 
 
+async def wait_until_archived(context: Context, source: Database) -> str:
+    """Wait until the archive can restore every commit so far, and return that WAL position."""
+    await lifecycle.find_archiver_task(context, source)
+    output = await lifecycle.run_in_server(context, source, Program.POSITION)
+    position = task_output.parse_position(output, source.name)
+    await lifecycle.run_in_archiver(context, source, Program.WAIT_FOR_ARCHIVE, position)
+    return position
+
+
 async def resolve_fork(context: Context, source: Database, name: str) -> RestoreSource:
     """Back up every commit of a database so far, and return that backup. ``name`` is that of the fork."""
     if source.engine is Engine.POSTGRES:
-        await lifecycle.find_archiver_task(context, source)
-        output = await lifecycle.run_in_server(context, source, Program.POSITION)
-        position = task_output.parse_position(output, source.name)
-        await lifecycle.run_in_archiver(context, source, Program.WAIT_FOR_ARCHIVE, position)
+        position = await wait_until_archived(context, source)
         return _describe_local(
             source, ArchiveOrigin(archive_volume=source.instance.archive_volume, reaches_lsn=position)
         )

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.task_exec import ExecSession
 from swarmbus.features.databases.core import inheritance
+from swarmbus.features.databases.core.definitions import has_archiver
 from swarmbus.features.databases.core.settings import find_locale_problems
 from swarmbus.features.databases.core.task_output import decode_output
 from swarmbus.features.databases.records import Database, Engine
@@ -26,6 +27,7 @@ from swarmbus.features.databases.task_contract import PROGRAM, DumpFormat, Impor
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.differences import print_differences
 from swarmbus.features.databases.workflows.records import find_record, update_record
+from swarmbus.features.databases.workflows.restore_sources import wait_until_archived
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, SwarmError, reject
 from swarmbus.kit.messages.exec import RunCommand
 from swarmbus.kit.model.ids import TaskId
@@ -110,7 +112,7 @@ async def import_database(
     locale: str = "",
     options: ImportOptions | None = None,
 ) -> ImportResult:
-    """Fill an empty database from a dump or a URL, and return the row counts, which are the same as in the source."""
+    """Fill a database from a dump or a URL, and return the row counts, which are the same as in the source."""
     async with aclosing(source):
         database = await lifecycle.get_database(context, name)
         if database.engine is not Engine.POSTGRES:
@@ -119,8 +121,12 @@ async def import_database(
         first = await anext(source, b"")
         if not first:
             raise FailedPrecondition(f"cannot import into {name}: the input is empty")
+        if options and options.replaces:
+            if not has_archiver(database):
+                raise FailedPrecondition(f"cannot replace the data of {name}, because it has no backups")
+            await wait_until_archived(context, database)
         context.output.on_interrupt = (
-            f"{name} is either empty or has the whole import: check it with `swarmctl db connect`"
+            f"{name} is either unchanged or has the whole import: check it with `swarmctl db connect`"
         )
         if database.locale and not locale:
             locale = database.locale

@@ -1,9 +1,9 @@
-"""Manages the staging database that an import fills, and that then replaces the application's empty database.
+"""Manages the staging database that an import fills, and that then replaces the application's database.
 
 Invariants:
 
 - The application's database changes in one transaction, which renames both databases.
-- That database is replaced only if it is empty while no client can connect to it.
+- Unless the user chose to drop its data, that database is replaced only if it is empty while no client can connect to it.
 - Only the holder of the staging lock touches the staging database, so whatever the lock's next holder finds is garbage.
 """
 
@@ -83,26 +83,31 @@ def discard_abandoned_import(task: ServerTask, admin: Connection) -> None:
             discard_staging(admin)
 
 
-def require_empty_database(task: ServerTask) -> list[list[str]]:
-    """Raise FailedPrecondition unless the database has only extensions. Returns the name and schema of each."""
+def require_empty_database(task: ServerTask) -> None:
+    """Raise FailedPrecondition unless the database has only extensions."""
     with Connection(task, APP_DATABASE) as admin:
         if found := admin.fetch_value(_USER_OBJECT):
             raise FailedPrecondition(
-                f"database {task.settings.name} is not empty (it has {found}); import into a "
-                "new database, before an application runs its migrations there"
+                f"database {task.settings.name} is not empty (it has {found}); to drop its data, add --replace"
             )
+
+
+def list_extensions(task: ServerTask) -> list[list[str]]:
+    """Return the name and the schema of each extension in the application's database."""
+    with Connection(task, APP_DATABASE) as admin:
         query = "SELECT extname, nspname FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace ORDER BY 1"
         return admin.execute(query).rows
 
 
-def replace_app_database(task: ServerTask, admin: Connection) -> None:
+def replace_app_database(task: ServerTask, admin: Connection, *, drops_data: bool) -> None:
     # The limit doesn't apply to the superuser. Without it, a client could write between the check and the rename.
     admin.execute(f"ALTER DATABASE {APP_DATABASE} CONNECTION LIMIT 0")
     admin.execute(
         "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity "
         f"WHERE datname IN ('{APP_DATABASE}', '{STAGING_DATABASE}')"
     )
-    require_empty_database(task)
+    if not drops_data:
+        require_empty_database(task)
     # A rename fails if a session remains, and this commit also flushes the import's asynchronous commits.
     admin.execute(
         f"ALTER DATABASE {APP_DATABASE} RENAME TO {_REPLACED_DATABASE}; "

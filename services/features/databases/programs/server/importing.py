@@ -5,7 +5,7 @@ Invariants:
 - The source's statements run only in a session of the application's role. The superuser creates only the staging
   database, roles without a login, and the allowed extensions.
 - No row is loaded until the whole schema has loaded without rows.
-- The application's database stays empty until the row counts have matched (see ``import_staging``).
+- The application's database is unchanged until the row counts have matched (see ``import_staging``).
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ from swarmbus.features.databases.programs.server.import_staging import (
     STAGING_DATABASE,
     discard_staging,
     drop_imported_roles,
+    list_extensions,
     lock_imports,
     replace_app_database,
     require_empty_database,
@@ -89,19 +90,23 @@ def import_database(task: ServerTask, locale: str, options: ImportOptions) -> Im
         try:
             with Connection(task) as admin:
                 discard_staging(admin)
-            extensions = require_empty_database(task)
+            if not options.replaces:
+                require_empty_database(task)
+            extensions = list_extensions(task)
             with open_source(task, sys.stdin.buffer) as source:
                 log("checking the schema")
                 plan = _plan_import(task, source, sort_order, options)
                 _check_schema(task, plan)
                 result = _fill_staging(task, source, plan, extensions)
+            if options.replaces and not result.tables:
+                raise InvalidArgument("the source has no tables; check that it names the right database")
             # The lock keeps a new role from getting an unprepared database.
             with lock_configuration(task) as wanted, Connection(task) as admin:
                 if has_limited_roles(wanted.configuration):
                     with Connection(task, STAGING_DATABASE) as staging:
                         restrict_readers(staging)
                         grant_access(staging)
-                replace_app_database(task, admin)
+                replace_app_database(task, admin, drops_data=options.replaces)
         finally:
             # If this fails, the server's next status check repeats it.
             with suppress(SwarmError, OSError), Connection(task) as admin:
@@ -215,6 +220,7 @@ def _fill_staging(task: ServerTask, source: Source, plan: _Plan, existing_extens
             ),
             locale=plan.sort_order.icu_locale,
             warnings=tuple(filter(None, warnings)),
+            loaded_at=float(admin.fetch_value("SELECT floor(extract(epoch FROM clock_timestamp()))")),
         )
 
 
