@@ -51,7 +51,7 @@ def _add_permission_arguments(parser: CommandParser, *, is_role_required: bool) 
     )
 
 
-def _add_credential_arguments(parser: CommandParser) -> None:
+def add_credential_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "--ttl",
         default=DEFAULT_TTL,
@@ -81,11 +81,11 @@ def check_writable(file: Path) -> None:
     "create",
     "create a user and print their credential",
     partial(_add_permission_arguments, is_role_required=True),
-    _add_credential_arguments,
+    add_credential_arguments,
 )
 async def _create_user(context: Context, flags: argparse.Namespace) -> None:
     create = partial(context.client.users.create, flags.name, UserRole(flags.role), stacks=flags.stack)
-    await _issue_credential(context, flags, lambda ttl_s: create(ttl_s=ttl_s))
+    await issue_credential(context, flags, lambda ttl_s: create(ttl_s=ttl_s))
     await _warn_about_unshared_apps(context, flags.name, UserRole(flags.role), flags.stack)
 
 
@@ -105,10 +105,10 @@ async def _warn_about_unshared_apps(context: Context, name: str, role: UserRole,
     "renew",
     "replace a user's credential, and end their sessions",
     argument("name", metavar="NAME", help="name of the user"),
-    _add_credential_arguments,
+    add_credential_arguments,
 )
 async def _renew_user(context: Context, flags: argparse.Namespace) -> None:
-    await _issue_credential(context, flags, lambda ttl_s: context.client.users.renew(flags.name, ttl_s=ttl_s))
+    await issue_credential(context, flags, lambda ttl_s: context.client.users.renew(flags.name, ttl_s=ttl_s))
     context.output.print_to_stderr(f"The previous credential and all dashboard sessions of {flags.name} are revoked.")
 
 
@@ -129,7 +129,7 @@ async def _update_user(context: Context, flags: argparse.Namespace) -> None:
     await _warn_about_unshared_apps(context, user.name, user.role, user.stacks)
 
 
-async def _issue_credential(
+async def issue_credential(
     context: Context, flags: argparse.Namespace, issue: Callable[[float], Awaitable[Credential]]
 ) -> None:
     ttl_s = parsing.parse_duration_s(flags.ttl, "--ttl")

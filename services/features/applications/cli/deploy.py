@@ -18,6 +18,7 @@ from swarmbus.cli.framework.parser import (
     SETTING,
     CommandParser,
     add_boolean_flag,
+    argument,
 )
 from swarmbus.cli.stack.build_flags import with_build_flags
 from swarmbus.cli.stack.deploy_command import create_deployment, show_plan
@@ -36,6 +37,7 @@ from swarmbus.features.applications.workflows.source.directory_deploy import (
     load_app_directory,
     roll_back,
 )
+from swarmbus.features.applications.workflows.source.variable_copies import copy_variables
 from swarmbus.kit.errors import InvalidArgument, SwarmError, Unavailable
 from swarmbus.releases.workflows.stack.options import DeployOptions
 
@@ -129,11 +131,20 @@ async def _print_without_cluster(context: Context, flags: argparse.Namespace) ->
     "deploy",
     "build and deploy the application in this directory",
     add_deploy_arguments,
+    argument(
+        "--copy-env",
+        metavar="APP",
+        help="with --name, first copy that application's variables, except its keys, domains, and databases",
+    ),
     offline_runs={"print": _print_without_cluster},
 )
 async def _deploy_application(context: Context, flags: argparse.Namespace) -> CommandExitCode:
     _validate_flags(flags)
     context.output.on_interrupt = "interrupted: no service was changed"
+    if flags.copy_env:
+        if not flags.name or any((flags.print, flags.dry_run, flags.rollback, flags.to, flags.ttl)):
+            raise InvalidArgument.at("--copy-env", "requires --name, and a deployment without --ttl or --dry-run")
+        await copy_variables(context, flags.copy_env, flags.name)
     if flags.print:
         await _print_stack_file(context, flags)
         return CommandExitCode.OK

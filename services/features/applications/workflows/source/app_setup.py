@@ -265,7 +265,7 @@ def _find_source(directory: Path, file: StackFile) -> Path:
 async def _apply(
     context: Context, app: LoadedApp, stack: StackState, options: DeployOptions, items: Sequence[SetupItem], port: int
 ) -> None:
-    keys = [Variable(name=name, value=_generate_secret(form)) for each in items for name, form in each.secrets.items()]
+    keys = [Variable(name=name, value=generate_secret(form)) for each in items for name, form in each.secrets.items()]
     check_variables({**each.values for each in items})
     file, end = await with_expiry(context, await confine_native_processes(context, app.file, stack.specs), options.ttl)
     await _check_permissions(context, file, stack)
@@ -365,6 +365,6 @@ def _without_approval(item: SetupItem, stored: App) -> SetupItem:
     return item._replace(remedy="") if item.is_automatic and _list_derived(stored, item.values) else item
 
 
-def _generate_secret(form: str) -> str:
+def generate_secret(form: str) -> str:
     key = secrets.token_bytes(SECRET_BYTES)
     return base64.urlsafe_b64encode(key).decode() if form == FERNET else key.hex()
