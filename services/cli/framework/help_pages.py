@@ -14,7 +14,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "swarmctl init": (
         "swarmctl init root@10.0.0.5",
         "swarmctl init --engine --name production root@10.0.0.5",
-        "swarmctl init root@10.0.0.5:2222 -- --hostname web1",
+        "swarmctl init root@10.0.0.5:2222 -- --hostname web1 --listen-http unix:///run/swarmbus/docker.sock",
         "swarmctl init root@10.0.0.5 --recover recovery.kit",
     ),
     "swarmctl import docker": (
