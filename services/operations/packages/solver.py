@@ -83,10 +83,11 @@ async def resolve_packages(
 
 
 def _describe_host(subdirectory: str, glibc: tuple[int, int]) -> dict[str, str]:
-    """Return the versions of conda's virtual packages."""
+    """Return conda's virtual packages, each as ``VERSION[=BUILD]``. A node can have its architecture's oldest CPU."""
     if subdirectory.startswith("osx-"):
         return {"__unix": "0", "__osx": platform.mac_ver()[0] or "13.5"}
-    return {"__unix": "0", "__linux": "4.18", "__glibc": ".".join(map(str, glibc))}
+    cpu = "x86_64" if subdirectory == "linux-64" else subdirectory.removeprefix("linux-")
+    return {"__unix": "0", "__linux": "4.18", "__glibc": ".".join(map(str, glibc)), "__archspec": f"1={cpu}"}
 
 
 def _parse_records(text: str) -> Resolution:

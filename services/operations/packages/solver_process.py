@@ -17,8 +17,9 @@ async def _solve(request: dict[str, Any]) -> list[dict[str, object]]:
     import rattler  # noqa: PLC0415 - solver.py imports this module too
 
     host = [
-        rattler.GenericVirtualPackage(rattler.PackageName(name), rattler.Version(version), rattler.BuildString("0"))
-        for name, version in request["host"].items()
+        rattler.GenericVirtualPackage(rattler.PackageName(name), rattler.Version(version), rattler.BuildString(build))
+        for name, text in request["host"].items()
+        for version, build, *_ in [f"{text}=0".split("=")]
     ]
     records = await rattler.solve(
         [request["channel"]],

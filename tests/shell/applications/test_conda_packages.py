@@ -207,3 +207,12 @@ def test_relocation_retains_offsets_and_changes_no_linked_file(tmp_path: Path) -
     relocate_directory(tmp_path / "tree", PLACEHOLDER, "/new")
     assert (tmp_path / "tree/file").read_text() == content.replace(PLACEHOLDER, "/new".ljust(len(PLACEHOLDER), "/"))
     assert (tmp_path / "tree/link").read_text() == content
+
+
+def test_packages_match_baseline_cpu_of_architecture(tmp_path: Path, channel: Path) -> None:
+    for architecture in (NATIVE_ARCH, FOREIGN_ARCH):
+        publish(channel, architecture, "tool", "1", {"a": "1"})
+        publish(channel, architecture, "tool", "2", {"a": "2"}, f"__archspec 1.* {architecture}")
+        publish(channel, architecture, "tool", "3", {"a": "3"}, "__archspec 1.* x86_64_v3")
+    (toolchain,) = prepare_toolchains(request_packages(tmp_path, "tool", "", NATIVE_ARCH, FOREIGN_ARCH))
+    assert [(tree / "conda/a").read_text() for (tree,) in toolchain.runtimes.values()] == ["2", "2"]
