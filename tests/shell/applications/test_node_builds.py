@@ -26,9 +26,11 @@ from swarmbus.features.applications.builders.node.package_managers import (
     choose_package_manager,
     list_resolution_remedies,
 )
+from swarmbus.features.applications.builders.node.unbuilt_packages import warn_about_unbuilt_packages
 from swarmbus.features.applications.builders.node.version_ranges import parse_version, satisfies_range
 from swarmbus.features.applications.builders.packaging import build_app_files
 from swarmbus.features.applications.builders.toolchain import PLACEHOLDER, BuildRequest, Toolchain
+from swarmbus.features.applications.cluster_builds.image_build import build_app_image
 from swarmbus.features.applications.detection.node import read_node_package
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.operations.packages.build_cache import walk_files
@@ -457,6 +459,76 @@ def test_front_end_next_to_python_server_is_built_without_uploading_its_packages
     files = {"requirements.txt": "", "frontend/package.json": '{"scripts": {"build": "vite build"}}'}
     commands, uploaded = build_with_fake_npm(create_build_request(tmp_path, files, "gunicorn app"))
     assert (commands, uploaded) == (["install in /frontend", "run build in /frontend"], sorted(files))
+
+
+BUILT = '{"scripts": {"build": "webpack"}}'
+
+
+def list_unbuilt(request: BuildRequest) -> list[str]:
+    return list(warn_about_unbuilt_packages(request, list(filter(None, [prepare_node(request)]))))
+
+
+@pytest.mark.usefixtures("mirror")
+@pytest.mark.parametrize(
+    ("files", "start", "named", "expected"),
+    [
+        (
+            {"package.json": BUILT, "app/package.json": BUILT},
+            "node app.js",
+            "app/package.json",
+            ["install", "install --include=dev in /app", "run build in /app", "run build"],
+        ),
+        (
+            {"requirements.txt": "", "theme/src/package.json": BUILT},
+            "gunicorn app",
+            "theme/src/package.json",
+            ["install in /theme/src", "run build in /theme/src"],
+        ),
+        (
+            {"requirements.txt": "", "app/package.json": BUILT, "ui/package.json": BUILT},
+            "gunicorn app",
+            "app/package.json",
+            ["install in /ui", "install --include=dev in /app", "run build in /app", "run build in /ui"],
+        ),
+        (
+            {"requirements.txt": "", **package(scripts={"build:css": "tailwindcss"})},
+            "gunicorn app",
+            "package.json",
+            ["install", "run build:css"],
+        ),
+    ],
+)
+def test_unbuilt_package_is_named_with_line_that_builds_it(
+    tmp_path: Path, files: dict[str, str], start: str, named: str, expected: list[str]
+) -> None:
+    request = create_build_request(tmp_path, files, start)
+    (warning,) = list_unbuilt(request)
+    assert f" in {named} " in warning
+    fixed = replace(request, command=warning.split("`")[1].removeprefix("build: "))
+    commands, uploaded = build_with_fake_npm(fixed)
+    assert (commands, list_unbuilt(fixed)) == (expected, [])
+    assert not [each for each in uploaded if "/node_modules/" in each]
+
+
+@pytest.mark.usefixtures("mirror")
+@pytest.mark.parametrize(
+    "files",
+    [
+        package(scripts={"build": "npm run build --prefix app"}) | {"app/package.json": BUILT},
+        package(scripts={"postinstall": "cd app && npm i && npm run build"}) | {"app/package.json": BUILT},
+        package(workspaces=["app"]) | {"app/package.json": BUILT},
+        package(scripts={"build:docs": "typedoc"}) | {"static/chart/package.json": BUILT, "app/package.json": "{{"},
+        {"requirements.txt": "", "package.json": BUILT, "docs/package.json": BUILT},
+    ],
+)
+def test_built_or_unrelated_package_is_not_named(tmp_path: Path, files: dict[str, str]) -> None:
+    assert list_unbuilt(create_build_request(tmp_path, files, "node app.js")) == []
+
+
+def test_image_build_reports_unbuilt_package(tmp_path: Path) -> None:
+    image, result = build_app_image(create_build_request(tmp_path, {"app/package.json": BUILT}, "./server"), ())
+    with image:
+        assert "app/package.json" in result.advice[0]
 
 
 @pytest.mark.usefixtures("mirror")

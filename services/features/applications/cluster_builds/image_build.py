@@ -8,6 +8,7 @@ from pathlib import Path
 from swarmbus.features.applications.builders import packaging
 from swarmbus.features.applications.builders.app_image import PackedApplication
 from swarmbus.features.applications.builders.architectures import describe_executables
+from swarmbus.features.applications.builders.node.unbuilt_packages import warn_about_unbuilt_packages
 from swarmbus.features.applications.builders.output_scan import scan_output
 from swarmbus.features.applications.builders.toolchain import BuildRequest, Toolchain
 from swarmbus.features.applications.cluster_builds.jobs import BuildResult
@@ -35,7 +36,7 @@ def build_app_image(
         platforms=image.platforms,
         summaries=tuple(each.summary for each in toolchains),
         warnings=tuple(*each.warnings for each in toolchains),
-        advice=tuple(*each.advice for each in toolchains),
+        advice=(*(x for each in toolchains for x in each.advice), *warn_about_unbuilt_packages(request, toolchains)),
         runtimes=", ".join(each.version for each in toolchains if each.version),
         pins={**each.pins for each in toolchains},
         executables=describe_executables(built, set(executables).intersection(files)),

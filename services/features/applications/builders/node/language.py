@@ -182,13 +182,17 @@ def predict_foreign_modules(request: BuildRequest) -> str:
 
 
 def _prepare_front_end(request: BuildRequest) -> Toolchain | None:
-    """Return the toolchain that builds the front end in a subdirectory of a Python or Go application."""
-    if request.command or {*DEPENDENCY_FILES, GO_MOD}.isdisjoint(request.files):
+    """Return the toolchain that builds the front end in a subdirectory, which a build command can select."""
+    paths = [name.removesuffix(f"/{PACKAGE_JSON}") for name in request.files if name.endswith(f"/{PACKAGE_JSON}")]
+    if request.command:
+        paths = [
+            x for x in paths if re.search(rf"cd {re.escape(shlex.quote(x))} && (p?npm|yarn|bun) run ", request.command)
+        ]
+    elif {*DEPENDENCY_FILES, GO_MOD}.isdisjoint(request.files):
         return None
-    paths = (name.removesuffix(f"/{PACKAGE_JSON}") for name in request.files if name.endswith(f"/{PACKAGE_JSON}"))
-    for path in filter(_FRONT_END.fullmatch, paths):
+    for path in paths if request.command else filter(_FRONT_END.fullmatch, paths):
         package = read_node_package(request.directory / path)
-        if package is None or not package.build_script:
+        if package is None or not (package.build_script or request.command):
             continue
         files, private = (
             [name.removeprefix(f"{path}/") for name in names if name.startswith(f"{path}/")]
