@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +15,7 @@ from swarmbus.client.client import Client
 from swarmbus.features.recovery.core.settings import find_settings, read_master_key
 from swarmbus.features.recovery.handlers import register_handlers
 from swarmbus.features.recovery.kit_file import read_kit, write_kit
+from swarmbus.features.recovery.messages import GET_REPORT, ReportRequest
 from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode
 from swarmbus.features.recovery.workflows import enable
 from swarmbus.features.recovery.workflows.settings import write_settings
@@ -21,9 +23,11 @@ from swarmbus.features.recovery.workflows.state_store import DestinationUnreacha
 from swarmbus.features.volume_backups.core.cluster_location import Predecessor
 from swarmbus.features.volume_backups.policies import JobOverrides
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
+from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.objects import Object, Secret
 from swarmbus.kit.model.security.users import User, UserRole
-from swarmbus.kit.model.specs import Annotations, SecretSpec
+from swarmbus.kit.model.specs import Annotations, ContainerSpec, SecretSpec, TaskSpec
+from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL, AppDirectoryReport
 from swarmbus.operations.context import CallbackReporter, Context
 from tests.support.components.user_requests import Manager, build_account, build_state, list_objects
 from tests.support.running import run_async
@@ -200,3 +204,21 @@ def test_unreachable_destination_has_hint(tmp_path: Path, probe: AsyncMock) -> N
     probe.side_effect = DestinationUnreachable("connection refused")
     with pytest.raises(DestinationUnreachable, match="server is running"):
         Session(tmp_path).enable()
+
+
+def test_report_names_files_that_are_outside_volumes(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, name = Cluster(), "shop_persistent-files"
+    container = ContainerSpec(image="v1", labels={DIRECTORY_LABEL: name})
+    cluster.create_service(name="shop_web", task=TaskSpec(driver="fake", container=container))
+    directory = AppDirectoryReport(name=name, unsaved_paths=("/srv/a.db",), kept_path="/kept")
+    context = Manager(cluster.state)._requests.leader.build_issue_context()
+    context = dataclasses.replace(
+        context, volume_reports={"n1": ReportVolumes(session_id="s", app_directories=(directory,))}
+    )
+    manager = Manager(build_state(build_account(ADMIN)))
+    register_handlers(manager._requests)
+    monkeypatch.setattr(manager._requests.leader, "build_issue_context", lambda: context)
+    (gap,) = run_async(manager.send(ADMIN, GET_REPORT, ReportRequest())).gaps
+    assert gap.name == "shop_web"
+    assert "/srv/a.db" in gap.problem
+    assert "to keep it" in gap.remedy

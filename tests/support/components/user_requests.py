@@ -13,6 +13,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from swarmbus.dispatcher.core.health.context import IssueContext
+from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer
 from swarmbus.dispatcher.core.permissions.check import authorize_exec_session
 from swarmbus.dispatcher.core.planning.pending_state import PendingState
 from swarmbus.dispatcher.core.versions.specs import build_spec_version
@@ -118,6 +120,10 @@ class _Leader:
 
     def planner_state(self) -> tuple[PendingState, None]:
         return PendingState(self._state), None
+
+    def build_issue_context(self) -> IssueContext:
+        view = PendingState(self._state)
+        return IssueContext(state=self._state, view=view, now=0.0, placements=PlacementAnalyzer(view))
 
     def safe_mode(self) -> None:
         return None

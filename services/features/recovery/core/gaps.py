@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from swarmbus.dispatcher.core.health.app_files import find_app_file_issues
+from swarmbus.dispatcher.core.health.context import IssueContext
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     find_tasks_using_volume,
     is_pinning_enabled,
@@ -15,7 +17,7 @@ from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.specs import Mount, is_global
 from swarmbus.kit.model.states import MountType
-from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
+from swarmbus.kit.model.status.remedy import Placeholder, Remedy, get_remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, is_stored_on_node
 from swarmbus.kit.model.syntax.image_names import get_store_key, split_image, without_digest
 from swarmbus.kit.model.workloads.stack_expiry import parse_expiry_record
@@ -52,6 +54,14 @@ def list_gaps(view: StoreView) -> Iterator[BackupGap]:
             text = f"the value of secret {secret.name} is not backed up, because its driver supplies it"
             remedy = suggest("back up the secret store that ", swarmctl("secret inspect", secret.name), " shows")
             yield build_gap("secret", secret.name, text, remedy)
+
+
+def list_file_gaps(context: IssueContext) -> Iterator[BackupGap]:
+    """Yield the files that applications have written outside their volumes. Only the nodes' reports have them."""
+    for service in sorted(context.view.services.values(), key=lambda each: each.name):
+        for issue in find_app_file_issues(context, service):
+            if "kept-files:" not in issue.id:  # Those are in the application's volume.
+                yield build_gap("files", service.name, f"not backed up: {issue.text}", get_remedy(issue))
 
 
 def build_gap(kind: str, name: str, problem: str, remedy: Remedy) -> BackupGap:
