@@ -14,7 +14,7 @@ from swarmbus.cli.framework.docker_hints import NOUNS, VERBS
 from swarmbus.cli.framework.help_pages import EXAMPLES
 
 FROM_CI = Path(__file__).parents[3] / "docs" / "guides" / "ci-cd.md"
-IN_PIPELINES = re.findall(r"^ .*?((swarmctl stack \w+) .*)", FROM_CI.read_text(), re.MULTILINE)
+IN_PIPELINES = re.findall(r"^ .*?((swarmctl (?:deploy|app \w+)) .*)", FROM_CI.read_text(), re.MULTILINE)
 LISTED = [
     *((command, example) for command, examples in EXAMPLES.items() for example in examples),
     *((command, example) for example, command in IN_PIPELINES),
