@@ -49,8 +49,18 @@ def test_remote_selects_application_only_in_its_context(tmp_path: Path, monkeypa
 
 def test_suggested_commands_select_context_of_push(capsys: pytest.CaptureFixture[str]) -> None:
     text = "run `{0} env set shop A=1 && {0} logs`\n  hint: {0} stack rm shop\n  web: swarmctl static .\n"
-    PushOutput("staging").print_to_stderr(text.format("swarmctl").rstrip())
+    PushOutput("staging", str).print_to_stderr(text.format("swarmctl").rstrip())
     assert capsys.readouterr().err == text.format("swarmctl -s staging")
+
+
+def test_hints_of_failed_push_end_in_push(capsys: pytest.CaptureFixture[str]) -> None:
+    hint = "run `swarmctl env set shop FIXED_PORT=3000 && swarmctl deploy --name shop`"
+    others = ["run `cd api && swarmctl deploy`", "run `swarmctl env set shop A=1 && swarmctl deploy --rollback`"]
+    output = PushOutput(None, lambda: "git push swarmbus main")
+    output.print_to_stderr(hint)
+    output.print_error("failed", [hint, *others])
+    pushed = "run `swarmctl env set shop FIXED_PORT=3000 && git push swarmbus main`"
+    assert capsys.readouterr().err.splitlines() == [hint, "error: failed", *(f"  hint: {x}" for x in (pushed, *others))]
 
 
 @pytest.mark.usefixtures("server")

@@ -11,7 +11,7 @@ import argparse
 import re
 import shlex
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -46,17 +46,30 @@ PUSH_OPTIONS: Final = (
     "stable", "failure-action", "drop-settings", "prune", "replace", "allow-unset-variables",
 )  # fmt: skip  # several items per line
 
+_NEXT_DEPLOYMENT: Final = re.compile(r"(?m)(swarmctl [^`\n]* && )swarmctl deploy(?: --name [\w.-]+)?(?=`|$)")
+
 
 class PushOutput(CommandOutput):
-    """Omits temporary paths. Suggested commands select ``socket``, if it is set, instead of the current context."""
+    """Omits temporary paths. Suggested commands select ``socket``, if it is set, instead of the current context.
 
-    def __init__(self, socket: str | None) -> None:
+    The leader's hints end in ``swarmctl deploy``. After an error, ``format_retry`` replaces that. After a success, Git
+    could skip the same push.
+    """
+
+    def __init__(self, socket: str | None, format_retry: Callable[[], str]) -> None:
         super().__init__(sys.stderr)
+        self._format_retry, self._has_failed = format_retry, False
         self.selection = f"-s {shlex.quote(socket)}" if socket else ""
         self.named_flag = ""
         """The last flag in the output that a push takes as an option."""
 
+    def _start_error(self) -> None:
+        self._has_failed = True
+        super()._start_error()
+
     def print_to_stderr(self, text: str) -> None:
+        if self._has_failed:
+            text = _NEXT_DEPLOYMENT.sub(lambda found: found[1] + self._format_retry(), text)
         self.named_flag = next((x for x in re.findall(r"--([a-z-]+)", text) if x in PUSH_OPTIONS), self.named_flag)
         super().print_to_stderr(hide_checkout(text))
 
@@ -70,6 +83,10 @@ class Push:
         self.app = app
         self.object_format = self._query("rev-parse", "--show-object-format")
         self._has_base = False
+        self._offer = SetupOffer()
+
+    def format_retry(self) -> str:
+        return self._offer.format_next_command()
 
     def _query(self, *args: str) -> str:
         with suppress(GitError):
@@ -142,6 +159,7 @@ class Push:
 
         has_setup = flags.setup == "true"
         offer = SetupOffer(is_accepted=has_setup, commands=DeployCommands(format_command("setup"), format_command()))
+        self._offer = offer
         settings = replace(create_options(flags), environment={})
         if settings.build == "auto":
             settings = replace(settings, build="prefer-cluster")

@@ -99,8 +99,9 @@ def _connect(remote: str, address: str) -> int:
     for name in run_git(repository, "rev-parse", "--local-env-vars").split():
         os.environ.pop(name, None)
     socket = str(well_known_socket()) if cluster == LOCAL_CONTEXT else cluster or None
-    output = PushOutput(socket if find_selected_cluster(socket) != find_selected_cluster(None) else None)
-    serve = Command(name="push", summary="", run=partial(_serve, pipes, Push(repository, remote, app)))
+    push, is_current = Push(repository, remote, app), find_selected_cluster(socket) == find_selected_cluster(None)
+    output = PushOutput(None if is_current else socket, push.format_retry)
+    serve = Command(name="push", summary="", run=partial(_serve, pipes, push))
     code = runner.run("swarmctl deploy", serve, argparse.Namespace(socket=socket), output)
     if flag := output.named_flag:
         output.print_to_stderr(f"note: in a push, write --{flag} as `-o {flag}`, and a value as `-o NAME=VALUE`")
