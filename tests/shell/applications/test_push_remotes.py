@@ -70,3 +70,4 @@ def test_generated_stack_file_names_application_of_remote(tmp_path: Path, monkey
     monkeypatch.chdir(git.directory)
     assert main(["deploy", "--print", "--output", "stack.yaml"]) == 0
     assert 'name: "shop"' in Path("stack.yaml").read_text()
+    assert "volumes:" not in Path("stack.yaml").read_text(), "an application's files persist without one"

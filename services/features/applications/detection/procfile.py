@@ -45,10 +45,7 @@ _DOCKERFILE_HEADER: Final = "# The image is built from the Dockerfile.\n"
 _EXAMPLES: Final = """\
 # For a website with HTTPS, deploy it and run:
 #     swarmctl app domain add www.example.org
-# For persistent data, add:
-#     volumes: ["data:/data"]
-# and at the end of this file:
-#     volumes: {data: {}}"""
+# Files that a process writes in its working directory persist without a volume."""
 _SHUTDOWN_PERIOD: Final = "30s"
 """Heroku's limit, on which programs rely: Sidekiq returns unfinished jobs to their queue only after 25 seconds."""
 _LINE: Final = re.compile(r"([A-Za-z0-9_-]+)\s*:\s*(\S.*)")
