@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -71,3 +72,12 @@ def test_generated_stack_file_names_application_of_remote(tmp_path: Path, monkey
     assert main(["deploy", "--print", "--output", "stack.yaml"]) == 0
     assert 'name: "shop"' in Path("stack.yaml").read_text()
     assert "volumes:" not in Path("stack.yaml").read_text(), "an application's files persist without one"
+
+
+@pytest.mark.usefixtures("server")
+def test_push_that_git_lfs_stops_gets_hint(tmp_path: Path) -> None:
+    git = Repository(tmp_path / "clone", os.environ["SWARM_SOCKET"], "shop")
+    git.commit({"Procfile": "web: swarmctl static .\n"})
+    git.run("mkdir -p .git/hooks && ln -s /bin/false .git/hooks/pre-push")
+    assert "--no-verify" not in git.run("git push swarmbus main", code=1)
+    assert "--no-verify" in git.run("mkdir .git/lfs && git push swarmbus main", code=1)

@@ -96,6 +96,11 @@ class Push:
     def _resolve(self, name: str) -> str:
         return self._query("rev-parse", "--verify", "--quiet", f"{name}^{{commit}}")
 
+    def may_be_stopped_by_lfs(self, advertised: str) -> bool:
+        """Return whether the hook of Git LFS, which can't upload to this remote, can explain a push without refs."""
+        has_lfs = (self._repository / self._query("rev-parse", "--git-common-dir") / "lfs").is_dir()
+        return has_lfs and self._resolve("HEAD") != advertised
+
     async def fetch_advertised_commit(self, context: Context) -> str:
         """Return the commit that needs no deployment, or an empty string."""
         history = await context.client.releases.list(self.app)

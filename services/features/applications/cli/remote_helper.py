@@ -31,6 +31,7 @@ from swarmbus.kit.runtime.paths import well_known_socket
 from swarmbus.operations.stacks import check_stack_name
 
 _USAGE = "run `git remote add swarmbus swarmbus::[CONTEXT/]APP && git push swarmbus main`"
+_LFS_HINT = 'hint: if Git LFS reported "missing protocol", push with --no-verify; the cluster stores no LFS files'
 _OPTIONS = ("verbosity", "progress", "dry-run", "push-option", "cas", "atomic", "force-if-includes", "object-format")
 
 
@@ -117,6 +118,8 @@ async def _serve(pipes: _GitPipes, push: Push, context: Context, _: argparse.Nam
         source, _colon, target = line.removeprefix("push ").rpartition(":")
         sources[target] = source
     if not sources:
+        if push.may_be_stopped_by_lfs(commit):
+            context.output.print_to_stderr(_LFS_HINT)
         return CommandExitCode.OK
     # With push.followTags, Git adds tags to every push. They must not change the exit code of a deployment.
     tags = [each for each in sources if each.startswith("refs/tags/")]
