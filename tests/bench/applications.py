@@ -34,8 +34,8 @@ PRINTED_COMMANDS_MAX = 3
 TIMEOUT_S = 900
 DEPLOY = "swarmctl deploy"
 _COMMAND = re.compile(r"`(swarmctl [^`\n]+)`|^[ \t]*(?:\w+: )?(swarmctl [^`\n]+)$", re.MULTILINE)
-_IS_FIX = re.compile(r"swarmctl (?:deploy|env set|db (?:create|attach|update)|service scale)\b")
-_IS_LAST_RESORT = re.compile(r"service scale|DISABLE_COLLECTSTATIC")
+_IS_FIX = re.compile(r"swarmctl (?:deploy|env set|db (?:create|attach|update)|app scale)\b")
+_IS_LAST_RESORT = re.compile(r"app scale|DISABLE_COLLECTSTATIC")
 """Matches a command that omits a part of the application, which a user runs only if no other one is printed."""
 _FOLLOWS_EDIT = re.compile(r"(?m)^.*\b(?:replace it with|configure the application|name them, as in)\b.*$")
 _IS_UNUSABLE = re.compile(

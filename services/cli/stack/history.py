@@ -40,7 +40,7 @@ async def show_stack_history(context: Context, flags: argparse.Namespace) -> Non
     if not releases and not await list_stack_services(context, flags.stack, with_retained=True):
         raise NotFound(f"there is no stack {flags.stack!r}")
     if flags.release is not None:
-        await _show_release(context, flags)
+        await show_release(context, flags, flags.stack, parse_int(flags.release, "RELEASE"), with_file=True)
         return
     await print_releases(context, flags, releases, is_detailed=not flags.format and context.output.out.isatty())
 
@@ -78,11 +78,13 @@ def _format_outcome(release: Release) -> str:
     return release.state + (f" ({', '.join(release.failed_services)})" if release.failed_services else "")
 
 
-async def _show_release(context: Context, flags: argparse.Namespace) -> None:
+async def show_release(
+    context: Context, flags: argparse.Namespace, stack: str, number: int, *, with_file: bool
+) -> None:
     if flags.quiet or flags.format not in {None, "", "json"}:
         raise InvalidArgument.at("RELEASE", "cannot be combined with --quiet or a template", hint="use --json")
-    reply = await context.client.releases.get(flags.stack, parse_int(flags.release, "RELEASE"))
-    release, file = reply.release, "" if reply.plan is None else reply.plan.file
+    reply = await context.client.releases.get(stack, number)
+    release, file = reply.release, reply.plan.file if reply.plan and with_file else ""
     if flags.json or flags.format:
         context.output.print_line(to_json(reply))
         return

@@ -23,6 +23,8 @@ from swarmbus.kit.model.paused_activities import describe_pauses
 from swarmbus.kit.model.status.issues import order_by_cause
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.time_format import format_age
+from swarmbus.kit.model.workloads.app_variables import has_app_process
+from swarmbus.operations.stacks import list_stack_services
 
 
 @declare_command(
@@ -52,6 +54,8 @@ async def _explain_object_or_list_issues(context: Context, flags: argparse.Names
     else:
         reply = await _fetch_diagnosis(context, flags.ref)
         reply = replace(reply, issues=await client.issues.add_logs(reply.issues))
+        if reply.noun == "stack" and not flags.json and has_app_process(await list_stack_services(context, reply.name)):
+            reply = replace(reply, noun="application")
         lines = [to_json(reply)] if flags.json else list(format_diagnosis(reply, now))
         if (failed := reply.failed_task) and not flags.json and all(each.task != failed for each in reply.issues):
             lines += (f"  last log line of {failed}: {line}" for line in await client.last_log_lines(failed))
@@ -100,7 +104,7 @@ def format_diagnosis(reply: WhyReply, now: float) -> Iterator[str]:
     if reply.issues:
         yield from format_issues(reply.issues, now)
     elif not reply.findings:
-        is_changing = reply.noun == "stack" and reply.notes  # A stack's notes name its releases in progress.
+        is_changing = reply.noun in {"stack", "application"} and reply.notes  # They name releases in progress.
         yield f"{reply.noun} {reply.name} {'has no issues' if is_changing else 'is in its desired state'}"
     remedies = {issue.remedy for issue in reply.issues}
     for finding in reply.findings:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarmbus.features.applications.core import app_settings, log_hints
+from swarmbus.features.applications.core import app_settings, log_hints, tracebacks
 from swarmbus.features.applications.workflows.checks import allowed_hosts, error_pages, settings_check
 from swarmbus.releases.workflows.rollout.server_checks import ServerChecks
 
@@ -15,6 +15,7 @@ CHECKS = ServerChecks(
     list_host_hints=allowed_hosts.list_host_hints,
     list_port_hints=log_hints.list_fixed_port_hints,
     is_log_noise=log_hints.is_internal_frame,
-    shorten_log_line=log_hints.shorten_package_path,
+    shorten_tracebacks=tracebacks.shorten_tracebacks,
+    find_exception=tracebacks.find_exception,
     list_log_hints=log_hints.list_log_hints,
 )

@@ -102,6 +102,17 @@ def list_published_addresses(
         )
 
 
+def choose_main_address(app: str, addresses: Iterable[PublishedAddress]) -> PublishedAddress | None:
+    """Return the address of an application's site: preferably a public one, of the web process, with HTTPS."""
+    web = f"{app}_web"
+    sites = (x for x in addresses if x.is_http or (x.service == web and x.port.protocol is Protocol.TCP))
+    return min(
+        (each for each in sites if each.host and WILDCARD not in each.host),
+        key=lambda each: (each.is_local, each.service != web, not each.is_http, each.scheme != "https"),
+        default=None,
+    )
+
+
 def has_tls_port(addresses: Iterable[PublishedAddress]) -> bool:
     """Return whether a service's redirect to HTTPS is expected."""
     return any(is_tls(each.port.ingress) for each in addresses)

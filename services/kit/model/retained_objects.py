@@ -56,14 +56,13 @@ def format_removal_hint(noun: str, annotations: Annotations) -> str:
 def describe_retained_objects(stack: str, objects: Iterable[tuple[str, Annotations]]) -> str:
     """Return one line about a stack's retained objects, each given with its type, or an empty string.
 
-    Objects that one command removes are listed together.
+    Objects that one command removes are listed as their owner.
     """
-    groups = group_values((format_removal_hint(noun, each), f"{noun} {each.name}") for noun, each in objects)
+    groups = group_values((format_removal_hint(noun, each), (noun, each)) for noun, each in objects)
     parts = (
-        f"{names[0]} and {len(names) - 1} more (to remove them, {hint})"
-        if len(names) > 1
-        else f"{names[0]} (to remove it, {hint})"
-        for hint, names in groups.items()
+        f"{parse_retained_label(each.labels[RETAINED_LABEL])[1] if others else f'{noun} {each.name}'} "
+        f"(to remove it, {hint})"
+        for hint, ((noun, each), *others) in groups.items()
     )
     return f"{stack} retains {'; '.join(parts)}" if groups else ""
 

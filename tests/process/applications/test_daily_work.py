@@ -44,7 +44,7 @@ def deploy_commit(app: App, message: str) -> str:
 
 def test_daily_commands_follow_application_across_releases(app: App, tmp_path: Path) -> None:
     first, log = deploy_commit(app, "first\x1bcommit"), tmp_path / "log"
-    assert f"available at {app.swarmctl('app', 'open').stdout.strip()}," in first
+    assert f"available at {app.swarmctl('app', 'open').stdout.strip()}\n" in first
     with (
         log.open("w") as file,
         subprocess.Popen(

@@ -52,10 +52,8 @@ def test_deploy_runs_procfile_directory_as_website(pair: tuple[SwarmNode, SwarmN
     assert done.returncode == 0, done.stderr
     assert "my-shop: 2 native services from Procfile\n" in done.stderr
     assert "  + create service my-shop_release\n" in done.stderr
-    assert re.fullmatch(
-        r"my-shop:[\d-]+ is running. It is available at http://\S+, and on the same port of every node\n", done.stdout
-    )
-    address = done.stdout.split("http://")[1].split(",")[0]
+    assert re.fullmatch(r"my-shop:[\d-]+ is available at http://\S+\n", done.stdout)
+    address = done.stdout.split("http://")[1].split()[0]
     assert [fetch(node, address) for node in pair] == ["hello", "hello"]
 
     first.swarmctl("service", "scale", "-q", "my-shop_web=2")
@@ -78,7 +76,7 @@ def test_deploy_runs_procfile_directory_as_website(pair: tuple[SwarmNode, SwarmN
     other.mkdir()
     (other / "Procfile").write_text("mail: sleep 1000")
     rejected = deploy(first, other, "--name", "my-shop")
-    assert "stack my-shop has the services release, web, and this directory defines none of them" in rejected.stderr
+    assert "my-shop has the services release, web, and this directory defines none of them" in rejected.stderr
     other = other.rename(tmp_path / "文档")
     assert "--name: is required" in deploy(first, other).stderr
     assert running_task_ids(first) == before
@@ -104,7 +102,7 @@ def test_release_command_runs_once_per_version_and_retries_after_failure(
             done = deploy(first, directory)
             assert done.returncode == 0, done.stderr
         assert "nothing has changed" in done.stderr
-        address = done.stdout.split("http://")[1].split(",")[0]
+        address = done.stdout.split("http://")[1].split()[0]
         stack = deploy(first, directory, "--print").stdout
         (directory / "stack.yaml").write_text(stack)
         (directory / "index.html").write_text("goodbye")

@@ -45,7 +45,7 @@ def test_guestbook_keeps_entries_across_updates_and_rollback(tmp_path: Path) -> 
         node.swarmctl("secret", "create", "guestbook-key", str(tmp_path / "key"))
         done = deploy(node, directory)
         assert done.returncode == 0, done.stderr
-        assert "It is available at http://10.77.0.1:8080" in done.stdout
+        assert "is available at http://10.77.0.1:8080" in done.stdout
         assert fetch(node, "-d", "ana") == "wrong key"
         assert fetch(node, "-H", "X-Key: sesame", "-d", "ana") == "welcome, ana"
         wait_until(lambda: fetch(node) == "Guests\nana (greeted)", "the worker has processed the greeting")

@@ -362,7 +362,7 @@ def test_native_module_that_fails_to_compile_gets_a_remedy(error: str, remedy: s
     assert found.startswith("better-sqlite3 ")
     assert remedy in found
     assert list_native_module_remedies("npm error code EUSAGE", 22) == []
-    assert "cause is unknown" in list_native_module_remedies("gyp ERR! build error", 22)[0]
+    assert "compiler's error above" in list_native_module_remedies("gyp ERR! build error", 22)[0]
     assert "NODE_VERSION=20`" in list_native_module_remedies("gyp ERR! configure error", 14)[0]
 
 

@@ -48,10 +48,12 @@ def test_first_deployment_suggests_omitting_crashed_process_only_when_site_works
 
         async def describe(*names: str, keeps_replicas: bool = True) -> str:
             errors = tuple(ReleaseError(service=name, code=9, message="failed", has_output=True) for name in names)
-            scoped = replace(plan, hint_scope=HintScope(has_default_name=True, keeps_replicas=keeps_replicas))
+            scoped = replace(
+                plan, hint_scope=HintScope(has_default_name=True, keeps_replicas=keeps_replicas), is_app=True
+            )
             return (await describe_failed_release(context, scoped, ReleaseStatus(applied=2, errors=errors)))[-1]
 
-        assert (await describe("blog_clock")).endswith("`swarmctl service scale blog_clock=0 && swarmctl deploy`")
+        assert (await describe("blog_clock")).endswith("`swarmctl app scale -a blog clock=0 && swarmctl deploy`")
         assert "scale" not in await describe("blog_clock", "blog_web")
         assert "scale" not in await describe("blog_clock", keeps_replicas=False)
         deploying.cancel()

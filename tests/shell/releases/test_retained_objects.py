@@ -34,7 +34,7 @@ __all__ = ["run"]
 
 COMMAND = "swarmctl db rm blog_db"
 LABELS = {STACK_LABEL: "blog", RETAINED_LABEL: COMMAND}
-RETAINED_LINE = f"blog retains service blog_db and 3 more (to remove them, run `{COMMAND}`)"
+RETAINED_LINE = f"blog retains blog_db (to remove it, run `{COMMAND}`)"
 
 
 async def run_command(blog: Blog, *arguments: str) -> tuple[int, str]:

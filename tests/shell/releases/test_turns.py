@@ -117,7 +117,7 @@ def test_wait_has_timeout_and_printed_rollback_ends_it(run):
             await change_variables(create_deployment(blog, output := [], timeout_s=5), "blog", {"X": "3"})
         assert not (await fetch_app(blog.client, "blog")).environment
         changing = asyncio.create_task(change_variables(create_deployment(blog), "blog", {"X": "3"}))
-        await blog.roll_back(re.findall(r"swarmctl stack rollback --to (\d+) blog", output[0])[0])
+        await blog.roll_back(re.findall(r"swarmctl deploy --to (\d+) --name blog", output[0])[0])
         with pytest.raises(Conflict):
             await deploying
         await changing

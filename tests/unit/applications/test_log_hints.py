@@ -7,7 +7,6 @@ import time
 import pytest
 
 from swarmbus.features.applications.core.fixable import Fixable
-from swarmbus.features.applications.core.log_errors import UNKNOWN_CAUSE
 from swarmbus.features.applications.core.log_hints import LINE_LENGTH_MAX, list_fixed_port_hints, list_log_hints
 from swarmbus.features.databases.core.attaching import Catalog, set_attachments
 from swarmbus.features.databases.core.definitions import build_instance
@@ -122,7 +121,7 @@ def test_hint_names_stored_variable_that_hides_attachment() -> None:
     ],
 )
 def test_other_output_has_no_remedy(output: str) -> None:
-    assert list_hints(ATTACHED, output) == [UNKNOWN_CAUSE] * ("Error" in output)
+    assert list_hints(ATTACHED, output) == []
 
 
 @pytest.mark.parametrize(
@@ -167,7 +166,7 @@ def test_crash_on_recent_python_suggests_older_one(output: str, version: str) ->
     hints = list_log_hints(BARE, output.splitlines(), HintScope(has_default_name=True))
     expected = [f"swarmctl env set shop PYTHON_VERSION={version} && swarmctl deploy"]
     assert [each.split("`")[1] for each in hints] == expected
-    assert list_hints(with_app_variables(BARE, {"PYTHON_VERSION": "3.14"}), output) == [UNKNOWN_CAUSE]
+    assert list_hints(with_app_variables(BARE, {"PYTHON_VERSION": "3.14"}), output) == []
 
 
 def test_missing_settings_module_gets_hint() -> None:

@@ -14,7 +14,6 @@ from swarmbus.features.applications.builders.python.poetry import read_poetry_lo
 from swarmbus.features.applications.builders.python.project_files import find_dependency_file
 from swarmbus.features.applications.builders.python.requirements_file import read_requirements_file
 from swarmbus.features.applications.builders.toolchain import BuildRequest
-from swarmbus.features.applications.core.log_errors import UNKNOWN_CAUSE
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.operations.packages.python_target import Target
@@ -145,7 +144,7 @@ def test_collectstatic_failure_names_its_remedy(tmp_path: Path, output: str, exp
     assert command.diagnose is not None
     assert any(each.endswith(expected) for each in command.diagnose(f"Traceback\n{output}\n"))
     assert "DISABLE_COLLECTSTATIC=1" in command.diagnose("line 19, in execute_if_local")[-1]
-    assert command.diagnose("Could not find the GDAL library") == [UNKNOWN_CAUSE]
+    assert command.diagnose("Could not find the GDAL library") == []
     assert "DISABLE_COLLECTSTATIC" not in "".join(command.diagnose("No module named 'psycopg2'"))
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.bench.applications import choose_command
 
-SCALE = "swarmctl service scale shop_clock=0 && swarmctl deploy"
+SCALE = "swarmctl app scale -a shop clock=0 && swarmctl deploy"
 FIX = "swarmctl env set shop A=1 && swarmctl deploy"
 
 

@@ -8,6 +8,7 @@ from swarmbus.kit.model.objects import Endpoint, Service
 from swarmbus.kit.model.port_responses import HttpResult
 from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import Annotations, HttpConfig, IngressConfig, PortConfig, ServiceSpec
+from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
 from swarmbus.releases.core.rollout.ports import PortChecks
 
 
@@ -30,3 +31,12 @@ def test_redirect_to_https_needs_domain_only_without_tls_port(has_tls: bool) -> 
     report = "\n".join(checks.report())
     assert "301" in report
     assert ("warning: web requires HTTPS" in report) == ("app domain add" in report) == (not has_tls)
+
+
+def test_numbered_port_is_not_reported_beside_domain() -> None:
+    spec = ServiceSpec(annotations=Annotations(name="web", labels={DOMAINS_LABEL: "shop.test"}))
+    service, plan = Service(id="s", spec=spec, endpoint=web_endpoint(has_tls=True)), ReleasePlan(stack="shop")
+    checks = PortChecks(service, (), plan, {}, has_allowed_hosts=lambda _: False, is_new=True)
+    for probe in list(checks.plan_probes(0.0, ["t"], None)):
+        checks.record(0.0, probe, HttpResult("/", 400 if probe.address.scheme == "http" else 200))
+    assert list(checks.report()) == ["web port 443: GET / returned 200"]

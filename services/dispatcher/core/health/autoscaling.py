@@ -22,7 +22,8 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.networking.ingress import WAKE_TIMEOUT_S, get_wake_timeout_s
 from swarmbus.kit.model.networking.served_ports import list_served_ports
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.releases.remedies import suggest_scaling
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.issues import Issue
@@ -30,6 +31,7 @@ from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, get
 from swarmbus.kit.model.syntax.scaling_syntax import format_replica_range, format_target_value
 from swarmbus.kit.model.syntax.time_format import format_age, format_time_ago
 from swarmbus.kit.model.text import format_count
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.scaling import CPU, get_desired_replicas, with_replica_range
 from swarmbus.kit.state.transaction_checks import is_being_updated
 
@@ -57,7 +59,9 @@ def explain_scaling(view: PlannerView, service: Service, loop: AutoscaleLoop | N
     replicas, limits = get_desired_replicas(service), format_replica_range(autoscale)
     count = format_count(replicas, "replica")
     if autoscale.is_pinned:
-        yield f"pinned at {count}; run `swarmctl service scale {name}=auto` to resume autoscaling in {limits}"
+        is_app = is_app_process(service.spec)
+        command = suggest_scaling(get_stack_name(service), (name,), "auto", is_app=is_app)
+        yield f"{'stays' if is_app else 'pinned'} at {count}; run {command} to resume autoscaling in {limits}"
         return
     scaler = None if loop is None else loop.scalers.get(service.id)
     context = None if loop is None else ScalingContext(view, now, loop.gaps, loop.metrics)

@@ -14,6 +14,7 @@ from swarmbus.dispatcher.core.health.rollback_commands import format_stack_rollb
 from swarmbus.kit.errors import Code
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Resource, Service, get_stack_name
+from swarmbus.kit.model.releases.partial_releases import list_setting_targets
 from swarmbus.kit.model.releases.records import (
     PlanAction,
     Release,
@@ -24,9 +25,14 @@ from swarmbus.kit.model.releases.records import (
     get_release_stack,
     has_release_failed,
 )
+from swarmbus.kit.model.releases.remedies import suggest_history, suggest_rollback
 from swarmbus.kit.model.status.health_summary import WARN
-from swarmbus.kit.model.status.remedy import Remedy, get_remedy, suggest, swarmctl
+from swarmbus.kit.model.status.remedy import NO_REMEDY, Remedy, get_remedy, suggest
+from swarmbus.kit.model.workloads.app_variables import has_app_process, is_app_process
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion, is_unscheduled_job
+
+SUSPECTED_S = 86400.0
+"""How long after a release a crash is attributed to it."""
 
 
 class _StackIndex:
@@ -90,7 +96,7 @@ def _find_issues(context: IssueContext, records: Sequence[ReleaseRecord], index:
     cause = ""
     for service, text in _list_subjects(context, record):
         if service.name not in deployed and _get_change_time(context, service) <= release.finished_at:
-            remedy = _format_remedy(release, format_stack_rollback(context.view, service, records))
+            remedy = _format_remedy(context, release, format_stack_rollback(context.view, service, records))
             issue = build_service_issue(
                 "update", service, WARN, text, "release", since=release.finished_at, remedy=remedy
             )
@@ -101,7 +107,8 @@ def _find_issues(context: IssueContext, records: Sequence[ReleaseRecord], index:
 def _list_subjects(context: IssueContext, record: ReleaseRecord) -> list[tuple[Service, str]]:
     """Return the services that have a release's issue, with its text, which viewers may read."""
     release, status, find = record.release, record.status, context.state.find_service_by_name
-    title, is_undone = f"release {release.number} of stack {release.stack}", release.state is ReleaseState.ROLLED_BACK
+    title = f"release {release.number} of {'' if _is_app(context, release) else 'stack '}{release.stack}"
+    is_undone = release.state is ReleaseState.ROLLED_BACK
     codes, suffix = {each.code for each in status.errors}, ", which was rolled back" if is_undone else ""
     outcomes = {x.service: "timed out" if x.code == Code.DEADLINE_EXCEEDED else "failed" for x in status.errors}
     texts = {name: f"service {name} {outcome} in {title}{suffix}" for name, outcome in outcomes.items() if name}
@@ -125,8 +132,12 @@ def _list_subjects(context: IssueContext, record: ReleaseRecord) -> list[tuple[S
     return [(each, summary) for each in others if get_stack_name(each) == release.stack][:1]
 
 
-def _format_remedy(release: Release, command: Remedy) -> Remedy:
-    history = swarmctl("stack history", release.stack, str(release.number))
+def _is_app(context: IssueContext, release: Release) -> bool:
+    return has_app_process(context.stack_services.get(release.stack, ()))
+
+
+def _format_remedy(context: IssueContext, release: Release, command: Remedy) -> Remedy:
+    history = suggest_history(release.stack, is_app=_is_app(context, release), number=release.number)
     remedy = suggest("read the error with ", history, ", fix it, and deploy again")
     if release.state is ReleaseState.ROLLED_BACK or release.is_partial or not command:
         return remedy
@@ -141,6 +152,36 @@ def _get_change_time(context: IssueContext, service: Service) -> float:
     if service.job_status is not None and get_permitted_completion(service.spec) is Completion.ONCE:
         return max(template.meta.created_at, service.job_status.last_execution)
     return max(template.meta.created_at, 0.0 if service.update_status is None else service.update_status.started_at)
+
+
+def suggest_release_rollback(context: IssueContext, service: Service, crashed_at: float) -> Remedy:
+    """Name the verified release that recently gave a crashing process its code or variables, and its rollback."""
+    if not is_app_process(service.spec) or is_unscheduled_job(service.spec):
+        return NO_REMEDY
+    records = decode_releases(context.compute_once(_StackIndex).releases.get(get_stack_name(service), ()))
+    history = [each.release for each in records]
+    for record in (each for each in reversed(records) if each.release.state is not ReleaseState.ROLLED_BACK):
+        release, is_rollback = record.release, record.release.restores or record.release.undoes
+        if release.state is not ReleaseState.SUCCEEDED and service.name in record.unpack_plan().changed:
+            break  # Its own outcome explains the crash.
+        if release.state is not ReleaseState.SUCCEEDED or not _has_new_version(record, service):
+            continue
+        if is_rollback or not release.started_at <= crashed_at < release.finished_at + SUSPECTED_S:
+            break
+        verified = {each.number for each in history if each.state is ReleaseState.SUCCEEDED and each.can_restore}
+        targets = list_setting_targets(history) if release.is_partial else verified
+        if to := max((each for each in targets if each < release.number), default=0):
+            name = release.commit[:7] if release.commit and not release.is_partial else release.source
+            rollback = suggest_rollback(release.stack, is_app=True, to=to)
+            return suggest(f"the crashes began with release {release.number} ({name}): to undo it, run ", rollback)
+        break
+    return NO_REMEDY
+
+
+def _has_new_version(record: ReleaseRecord, service: Service) -> bool:
+    """Return whether a release did more to a service's tasks than scale or restart them."""
+    steps = (each for each in record.unpack_plan().steps if each.name == service.name)
+    return any(x.spec and (x.old is None or x.old.task.container != x.spec.task.container) for x in steps)
 
 
 def was_job_left_behind(context: IssueContext, service: Service) -> bool:

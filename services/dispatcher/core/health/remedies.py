@@ -13,6 +13,7 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.stored_logins import format_login_command
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.reasons import ReasonCode
@@ -39,6 +40,8 @@ def format_logs_command(service: Service) -> Remedy:
 
 
 def format_restart_command(service: Service) -> Remedy:
+    if is_app_process(service.spec) and not is_job(service.spec) and (app := get_stack_name(service)):
+        return swarmctl("app restart", app, "--process", service.name.removeprefix(f"{app}_"))
     return swarmctl("service update --force", service.name)
 
 
@@ -82,7 +85,7 @@ def suggest_exit_fix(service: Service, task: Task) -> Remedy:
     reason, name = get_status_reason(task.status), service.name
     code = reason.code
     if task.status.state is TaskState.COMPLETE:
-        return suggest(FOREGROUND_REMEDY)
+        return suggest("run the process in the foreground" if is_app_process(service.spec) else FOREGROUND_REMEDY)
     if code is ReasonCode.IMAGE_UNAVAILABLE:
         remedy = suggest(
             "make the image available to the nodes, or run ",

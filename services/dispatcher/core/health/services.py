@@ -25,7 +25,11 @@ from swarmbus.dispatcher.core.health.jobs import diagnose_cron_schedule, diagnos
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.health.ports import find_outage, find_traffic_issues
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
-from swarmbus.dispatcher.core.health.releases import find_release_issues, find_unsafe_settings_issue
+from swarmbus.dispatcher.core.health.releases import (
+    find_release_issues,
+    find_unsafe_settings_issue,
+    suggest_release_rollback,
+)
 from swarmbus.dispatcher.core.health.sites import find_service_site_issues
 from swarmbus.dispatcher.core.health.slots import INSPECTED_TASKS_MAX, find_unserved_issue, list_volume_problems
 from swarmbus.dispatcher.core.health.suspects import find_crash_cause
@@ -56,7 +60,15 @@ from swarmbus.kit.model.specs import is_global, is_job
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.reasons import ReasonCode, describe_reason
-from swarmbus.kit.model.status.remedy import Placeholder, get_remedy, host_command, suggest, swarmctl
+from swarmbus.kit.model.status.remedy import (
+    NO_REMEDY,
+    Placeholder,
+    get_remedy,
+    host_command,
+    join_remedies,
+    suggest,
+    swarmctl,
+)
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
@@ -84,7 +96,9 @@ def find_service_issues(context: IssueContext, service: Service) -> Iterator[Iss
         unserved = find_unserved_issue(context, service, problems)
     if unserved is not None and unserved.task and not unserved.caused_by:
         cause = find_crash_cause(context, service, unserved.since, partial(find_outage, context))
-        unserved = replace(unserved, caused_by=cause)
+        rollback = NO_REMEDY if cause else suggest_release_rollback(context, service, unserved.since)
+        remedy = join_remedies("; ", filter(None, (get_remedy(unserved), rollback)))
+        unserved = replace(unserved, caused_by=cause, **remedy.fields)
     yield from filter(None, (unserved,))
     updates = list(find_update_issues(context, service))
     yield from updates

@@ -28,7 +28,7 @@ from swarmbus.dispatcher.core.health.context import (
     is_node_down,
 )
 from swarmbus.dispatcher.core.health.nodes import find_condition_issue
-from swarmbus.dispatcher.core.health.releases import was_job_left_behind
+from swarmbus.dispatcher.core.health.releases import suggest_release_rollback, was_job_left_behind
 from swarmbus.dispatcher.core.health.remedies import (
     format_logs_command,
     format_restart_command,
@@ -68,6 +68,7 @@ from swarmbus.kit.model.specs import ReplicatedJob, is_global, is_job
 from swarmbus.kit.model.states import RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import (
     BAD,
+    STEADY_S,
     WARN,
     compute_task_health,
     describe_exit_cause,
@@ -314,14 +315,14 @@ def _find_crash_loop(context: IssueContext, service: Service) -> Issue | None:
     policy resets the failure count.
     """
     for task in _list_unsettled_tasks(context, service):
-        before = list_predecessors(context.view, task) if task.attempt >= CRASH_LOOP_FAILURES_MIN else []
+        before = list_predecessors(context.view, task) if _has_failed_repeatedly(context, service, task) else []
         causes = latest_errors_by_slot(before, partial(has_exited_as_planned, service)).get(get_slot_key(task), ())
-        if not causes or not all(each.text for each in causes[:CRASH_LOOP_FAILURES_MIN]):
+        if not causes or not all(each.text for each in causes[: min(task.attempt, CRASH_LOOP_FAILURES_MIN)]):
             continue
         if has_regained_directory(task, causes):
             continue
         ran_s = context.now - get_task_finish_time(task)
-        is_recent = ran_s / 2 <= before[0].status.ran_s < RECOVERED_S or _is_in_slow_crash_loop(context, task)
+        is_recent = ran_s / 2 <= before[0].status.ran_s < RECOVERED_S or _is_in_slow_crash_loop(context, service, task)
         if is_recent and ran_s <= get_restart_policy(context.view, task).delay_max_s:
             return replace(
                 _build_issue(service, WARN, f"keeps crashing: {describe_failure_streak(task.attempt, causes)}"),
@@ -349,9 +350,19 @@ def _was_killed_for_memory(task: Task) -> bool:
     return task.status.state is TaskState.FAILED and get_status_reason(task.status).code is ReasonCode.OUT_OF_MEMORY
 
 
-def _is_in_slow_crash_loop(context: IssueContext, task: Task) -> bool:
+def _has_failed_repeatedly(context: IssueContext, service: Service, task: Task) -> bool:
+    """Return whether a task follows enough failures for a crash loop. After a release, two late ones suffice."""
+    if task.attempt != CRASH_LOOP_FAILURES_MIN - 1:
+        return task.attempt >= CRASH_LOOP_FAILURES_MIN
+    if context.now - get_task_finish_time(task) > get_restart_policy(context.view, task).delay_max_s:
+        return False  # A task keeps its attempt count after it has recovered.
+    is_late = all(each.status.ran_s >= STEADY_S for each in list_predecessors(context.view, task)[: task.attempt])
+    return is_late and bool(suggest_release_rollback(context, service, task.meta.created_at))
+
+
+def _is_in_slow_crash_loop(context: IssueContext, service: Service, task: Task) -> bool:
     """Return whether a slot's tasks have repeatedly appeared to recover and then failed again."""
-    if task.attempt < CRASH_LOOP_FAILURES_MIN:
+    if not _has_failed_repeatedly(context, service, task):
         return False
     retained = list_predecessors(context.view, task)[: task.attempt]
     streak = takewhile(exited_on_its_own, retained)
@@ -389,7 +400,7 @@ def _find_failure_streak_start(context: IssueContext, service: Service, task: Ta
     rate.
     """
     failed = [task.status.timestamp] if task.status.state.terminal else []
-    is_slow_loop = _is_in_slow_crash_loop(context, task)
+    is_slow_loop = _is_in_slow_crash_loop(context, service, task)
     for earlier in list_predecessors(context.view, task)[: task.attempt]:
         if not exited_on_its_own(earlier) or has_exited_as_planned(service, earlier):
             return min(failed, default=task.meta.created_at)

@@ -148,7 +148,7 @@ async def _unfollow(context: Context, flags: argparse.Namespace) -> None:
     await send_order(context.client, messages.UNFOLLOW_BRANCH, request)
     context.output.print_line(f"{status.app} no longer follows {status.url}, and keeps running")
     if status.state is messages.FollowState.DEPLOYING:
-        context.output.print_to_stderr(f"warning: a deployment was stopped: see `swarmctl stack history {status.app}`")
+        context.output.print_to_stderr(f"warning: a deployment was stopped: see `swarmctl history --app {status.app}`")
 
 
 @declare_command(

@@ -14,7 +14,6 @@ from swarmbus.features.applications.detection.needs.variable_names import is_var
 from swarmbus.releases.core.database_needs import DatabaseKind
 
 MISSING_VARIABLES_MAX: Final = 20
-UNKNOWN_CAUSE: Final = "the cause is unknown; see the application's error above"
 
 _REMOVED_FROM_PYTHON: Final = {
     re.compile(

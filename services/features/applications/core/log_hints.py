@@ -16,7 +16,6 @@ from swarmbus.features.applications.detection.needs.variable_names import (
     is_generated_secret,
     map_database_variables,
 )
-from swarmbus.features.applications.detection.python_packages import find_missing_package
 from swarmbus.features.applications.special_variables import FIXED_PORT, LISTEN_ON_ALL, PYTHON_VERSION, RELEASE_COMMAND
 from swarmbus.kit.model.attachments import Attachment, list_attachments
 from swarmbus.kit.model.releases.records import HintScope
@@ -69,27 +68,16 @@ _EXPLANATIONS: Final = {
 _PYTHON_SERVER: Final = re.compile(r"\b(?:python3?|gunicorn|uvicorn|hypercorn|waitress-serve|flask|fastapi)\b")
 _INTERNAL_FRAME: Final = re.compile(r"\s+at (?:.* \()?node:.*[\d)]$| {4,}[~^]+$")
 """Matches a stack frame inside Node.js, or the markers below a line of a Python traceback."""
-_PACKAGE_DIRECTORY: Final = re.compile(r'(?<=^  File ")/\S*/(?=site-packages/)')
 
 
 def is_internal_frame(line: str) -> bool:
     return len(line) <= LINE_LENGTH_MAX and bool(_INTERNAL_FRAME.match(line))
 
 
-def shorten_package_path(line: str) -> str:
-    return _PACKAGE_DIRECTORY.sub(".../", line)
-
-
 def list_log_hints(spec: ServiceSpec, lines: Sequence[str], scope: HintScope = HintScope()) -> list[str]:
     """Return the hints for errors that an application doesn't have on its developer's computer."""
     text = "\n".join(line[:LINE_LENGTH_MAX] for line in lines[-SEARCHED_LINES:])
-    hints = list(dict.fromkeys(_Hints(spec, text, scope).list_all()))
-    is_explained = hints or scope.offered or find_missing_package(text)
-    return (
-        hints
-        if is_explained or not any(map(log_errors.ERROR_LINE.match, text.splitlines()))
-        else [log_errors.UNKNOWN_CAUSE]
-    )
+    return list(dict.fromkeys(_Hints(spec, text, scope).list_all()))
 
 
 def list_fixed_port_hints(spec: ServiceSpec, status: str) -> Iterator[str]:

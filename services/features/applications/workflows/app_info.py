@@ -11,15 +11,14 @@ from swarmbus.features.applications.workflows.app_lookup import fetch_app_proces
 from swarmbus.features.applications.workflows.source.app_source import format_origin
 from swarmbus.kit.messages.control import Filters, ServiceStatus
 from swarmbus.kit.model.attachments import list_attachments
-from swarmbus.kit.model.networking.ingress import ANY, WILDCARD, get_effective_ports
+from swarmbus.kit.model.networking.ingress import ANY, get_effective_ports
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
-from swarmbus.kit.model.published_addresses import PublishedAddress, list_published_addresses
+from swarmbus.kit.model.published_addresses import PublishedAddress, choose_main_address, list_published_addresses
 from swarmbus.kit.model.releases.commits import find_code_release
 from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import Global, Replicated, ReplicatedJob
 from swarmbus.kit.model.stacks import may_access_stack
-from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
@@ -194,12 +193,5 @@ def summarize_status(
 
 
 def _choose_url(app: str, addresses: Iterable[PublishedAddress]) -> str:
-    """Return the main URL: preferably a public one, of the web process, with HTTPS."""
-    web = f"{app}_web"
-    sites = (x for x in addresses if x.is_http or (x.service == web and x.port.protocol is Protocol.TCP))
-    best = min(
-        (each for each in sites if each.host and WILDCARD not in each.host),
-        key=lambda each: (each.is_local, each.service != web, not each.is_http, each.scheme != "https"),
-        default=None,
-    )
+    best = choose_main_address(app, addresses)
     return "" if best is None else f"{best.scheme}://{best.authority}{best.path}"

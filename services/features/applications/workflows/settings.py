@@ -11,6 +11,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.apps.app import AppChange, Domain
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import ReleasePlan, find_current_release
+from swarmbus.kit.model.releases.remedies import suggest_scaling
 from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas, with_replica_range
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE, record_declared_size, with_declared_size
@@ -55,10 +56,8 @@ async def scale_app(deployment: Deployment, app: str, replicas: Mapping[str, int
         for notice in await list_spec_notices(context.client, new):
             context.output.print_to_stderr(notice)
         if size.replicas is not None and new.autoscale is not None:
-            command = f"swarmctl app scale -a {app} {process.name.removeprefix(f'{app}_')}=auto"
-            context.output.print_to_stderr(
-                f"{process.name} is pinned at {size.replicas}; `{command}` resumes autoscaling"
-            )
+            command = suggest_scaling(app, (process.name,), "auto", is_app=True)
+            context.output.print_to_stderr(f"{process.name} stays at {size.replicas}; {command} resumes autoscaling")
         declared = old if deployed is None or DECLARED_SIZE.is_set(old) else deployed.specs.get(process.name, old)
         specs.append(record_declared_size(new, with_declared_size(declared)))
     sizes = (f"{name}={_format_size(x)}" for name, x in wanted.items())

@@ -220,6 +220,11 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
         return self.source.rsplit(" at ", 1)[0].split(", ")
 
     @property
+    def has_stack_file(self) -> bool:
+        """Whether the user's command read a stack file or named a stack, so that hints may name the file's keys."""
+        return not self.is_app or (bool(self.file) and not self.is_rollback and not self.hint_scope.keeps_replicas)
+
+    @property
     def undo(self) -> AppChange | None:
         """The change that restores the entries that the release changes."""
         return self.change and self.previous_app.select(self.change.entries)

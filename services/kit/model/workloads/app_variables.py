@@ -6,9 +6,10 @@ label lists their names, so that removing a variable restores the stack file's v
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.spec_edits import replace_container, replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 
@@ -27,6 +28,11 @@ RELEASE: Final = "release"
 def is_app_process(spec: ServiceSpec) -> bool:
     """Return whether ``swarmctl deploy`` built a service from the application's source, unlike a database."""
     return PROGRAM in spec.annotations.labels
+
+
+def has_app_process(services: Iterable[Service]) -> bool:
+    """Return whether a stack with these services is an application."""
+    return any(is_app_process(each.spec) for each in services)
 
 
 def get_app_variables(spec: ServiceSpec) -> dict[str, str]:

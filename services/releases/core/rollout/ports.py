@@ -25,6 +25,7 @@ from swarmbus.kit.model.port_responses import (
 )
 from swarmbus.kit.model.published_addresses import PublishedAddress, has_tls_port, list_published_addresses
 from swarmbus.kit.model.releases.records import ReleasePlan
+from swarmbus.kit.model.releases.remedies import suggest_other_check
 from swarmbus.kit.model.releases.verify_settings import get_verify_settings
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
@@ -37,7 +38,7 @@ from swarmbus.releases.core.rollout.limits import list_checked_ports
 UNSENT_MAX_S: Final = 60.0
 """How long a check that the cluster can't send is retried, if its deadline is shorter."""
 _HOST_NAME: Final = re.compile(r"[^:]*[a-z][^:]*")
-_HTTPS_HINT: Final = "run `swarmctl app domain add HOST`, or publish port 443 with `x-ingress: {host: NAME, tls: auto}`"
+_INGRESS_HINT: Final = ", or publish port 443 with `x-ingress: {host: NAME, tls: auto}`"
 
 
 HasAllowedHosts = Callable[[ServiceSpec], bool]
@@ -212,16 +213,18 @@ class PortChecks:
             yield f"warning: {name} publishes no TCP port, so the path in x-verify was not requested"
         if any(port.result is None for port in self._ports) and self._service.spec.autoscale is not None:
             yield f"warning: {name} got no test request, because autoscaling stopped its tasks"
+        with_domain = {each.port.target_port for each in self._addresses if each.host in self.domains}
         for port in self._ports:
-            if (result := port.result) is None:
+            is_numbered = port.address.port.target_port in with_domain and port.address.host not in self.domains
+            if (result := port.result) is None or (is_numbered and not result.is_error):  # Visitors use the domain.
                 continue
             is_good = result.is_accepted or 0 < result.status < HTTPStatus.BAD_REQUEST
             is_old = result.is_error and port.before == result.reach
             yield f"{'' if is_good else 'warning: '}{self._describe(port)}{', as before this release' if is_old else ''}"
             if result.needs_https and not has_tls_port(self._addresses):
                 yield f"warning: {name} requires HTTPS, so browsers can't open it on this port"
-                yield f"  hint: {_HTTPS_HINT}"
-            yield from _list_hints(port.address, result, is_old=is_old)
+                yield f"  hint: run `swarmctl app domain add HOST`{_INGRESS_HINT * self._plan.has_stack_file}"
+            yield from _list_hints(port.address, result, self._plan, is_old=is_old)
 
     def list_addresses(self) -> Iterator[PublishedAddress]:
         """Yield the service's addresses, with the results of their checks."""
@@ -244,13 +247,13 @@ class PortChecks:
         )
 
 
-def _list_hints(address: PublishedAddress, result: HttpResult, *, is_old: bool) -> Iterator[str]:
+def _list_hints(address: PublishedAddress, result: HttpResult, plan: ReleasePlan, *, is_old: bool) -> Iterator[str]:
     if hint := result.format_host_hint(address):
         yield f"  hint: {hint}"
     if result.is_error and not is_old:
         if result.reach is Reach.REFUSED:
             yield f"  hint: check that it listens on port {address.port.target_port}; in a container, not only on 127.0.0.1"
-        yield "  hint: if this result is expected, set `x-verify: PATH` or `x-verify: none` for the service"
+        yield f"  hint: {suggest_other_check(plan)}"
 
 
 def _must_allow_host(

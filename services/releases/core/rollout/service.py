@@ -649,9 +649,11 @@ class ServiceRelease:
                     f"{container.stop_grace_period_s:g} s after its stop signal"
                 )
         if total := version.crashes.total:
-            yield f"warning: {self.name} failed {format_occurrence_count(total)}, and has recovered; see `swarmctl service ps {self.name}`"
+            details = "logs" if self._plan.is_app else "service ps"
+            yield f"warning: {self.name} failed {format_occurrence_count(total)}, and has recovered; see `swarmctl {details} {self.name}`"
         if version.crashes.has_early_exit:
-            yield f"warning: {self.name} exited with code 0, and is restarted; to run it only once, use `mode: replicated-job`"
+            hint = "; to run it only once, use `mode: replicated-job`" * self._plan.has_stack_file
+            yield f"warning: {self.name} exited with code 0, and is restarted{hint}"
 
     def _report_wait(self, checks: Checks, reason: str) -> None:
         if reason != checks.reported_wait and not self._plan.quiet:

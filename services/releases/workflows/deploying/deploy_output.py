@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.published_addresses import PublishedAddress, describe_address
-from swarmbus.kit.model.releases.records import PlanAction, ReleaseStatus
+from swarmbus.kit.model.published_addresses import PublishedAddress, choose_main_address, describe_address
+from swarmbus.kit.model.releases.commits import format_commit
+from swarmbus.kit.model.releases.records import PlanAction, Release, ReleaseStatus
+from swarmbus.kit.model.releases.remedies import suggest_scaling
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
-from swarmbus.kit.model.workloads.app_variables import is_app_process
+from swarmbus.kit.model.workloads.app_variables import has_app_process, is_app_process
 from swarmbus.kit.model.workloads.scaling import is_asleep
 from swarmbus.releases.workflows.planning.plan import IMAGE, SIGNS, VERIFY_FIELD_PREFIX, DeploymentPlan
 from swarmbus.releases.workflows.stack.versions import format_short_image
@@ -31,32 +35,35 @@ def format_deploy_result(
     is_ready: bool,
     as_lines: bool,
     ailing: Sequence[str],
+    release: Release | None = None,
 ) -> str:
     """Return the text that states which version runs, and where it can be reached: one line, or one for each address.
 
-    ``ailing`` names the services that have a problem for which the release is not the cause.
+    ``ailing`` names the services that have a problem for which the release is not the cause. The line for an
+    application has the commit of ``release``, and only the main address of its site.
     """
     services = tuple(services)
-    if services and all(map(is_asleep, services)):
-        state = "is asleep"
-    elif is_ready:
-        state = "is running"
-    else:
-        state = "is starting"
+    usual = "is running" if is_ready else "is starting"
+    state = "is asleep" if services and all(map(is_asleep, services)) else usual
     stopped = [each.name for each in services if each.spec.mode == Replicated(replicas=0)]
     if stopped and (len(stopped) == len(services) or any(each.service in stopped for each in addresses)):
-        command = f"swarmctl service scale {' '.join(f'{each}=1' for each in stopped)}"
-        if all(is_app_process(each.spec) for each in services if each.name in stopped):
-            sizes = (each.removeprefix(f"{name}_") + "=1" for each in stopped)
-            command = f"swarmctl app scale -a {name} {' '.join(sizes)}"
-        state = f"is deployed with 0 replicas of {', '.join(stopped)} (run `{command}`)"
+        is_app = all(is_app_process(each.spec) for each in services if each.name in stopped)
+        command = suggest_scaling(name, stopped, "1", is_app=is_app)
+        state = f"is deployed with 0 replicas of {', '.join(stopped)} (run {command})"
         addresses = [each for each in addresses if each.service not in stopped]
     if ailing:
         state = f"is deployed, but a problem remains in {', '.join(ailing)}"
     images = {each.spec.task.container.image for each in services}
     versions = sorted(format_short_image(image) for image in images if is_in_builtin_registry(image))
-    summary = f"{versions[0] if len(versions) == 1 else name} {state}"
+    version = versions[0] if len(versions) == 1 else name
+    if release is not None and release.commit:  # An unchanged image keeps the version of an earlier commit.
+        version = format_commit(f"{name}:{release.commit[:7]}", "", is_dirty=release.is_dirty)
+    summary = f"{version} {state}"
     is_single = not as_lines and len({each.service for each in addresses}) == 1
+    if not as_lines and has_app_process(services) and (site := choose_main_address(name, addresses)):
+        addresses = [each for each in addresses if each.service != site.service]
+        subject, is_single = version if state == usual else f"{summary}. It", False
+        summary = describe_address(replace(site, is_on_every_node=False), subject, is_ready=is_ready)
     sentences = (
         describe_address(each, "It" if is_single and not each.is_local else each.service, is_ready=is_ready)
         for each in sorted(addresses, key=lambda each: each.is_local)
@@ -104,7 +111,7 @@ def _format_differences(differences: Iterable[FieldDifference]) -> Iterator[str]
         elif each.field == _REPLICAS:
             yield f"replicas {each.old or 0} → {each.new or 0}"
         elif each.field == "autoscale.is_pinned" and not each.new:
-            yield "removes the pinned replica count"
+            yield "resumes autoscaling"
         elif each.field.startswith(VERIFY_FIELD_PREFIX):
             others["x-verify"] = None
         elif not each.field.startswith(_INTERNAL_FIELDS):

@@ -28,9 +28,12 @@ from swarmbus.kit.model.releases.records import (
     ReleaseState,
     ReleaseStatus,
 )
+from swarmbus.kit.model.releases.remedies import suggest_history
 from swarmbus.kit.model.releases.verify_settings import DEFAULT_PATH
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.status.remedy import Remedy
+from swarmbus.kit.model.workloads.app_variables import has_app_process
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.scaling_text import describe_promotion
 from swarmbus.kit.runtime.ids import SystemIds
@@ -296,9 +299,9 @@ class Deployment:
             progress = journal.checkpoint or DeploymentProgress()
             await self._start(release, request.builds)
         else:
-            self._note_start(stack, progress.number)
+            self._note_start(request.release, progress.number)
             fetch = partial(context.client.releases.get, stack, progress.number)
-            reply = await retry_while_following(fetch, _suggest_history(stack))
+            reply = await retry_while_following(fetch, _suggest_outcome(request.release))
             assert reply.plan is not None, "a user can read their own release"
             release = reply.plan
             await self._follow(reply.release, release)
@@ -317,7 +320,7 @@ class Deployment:
     async def _prepare_on_leader(self, request: DeploymentRequest, preview: DeploymentPlan) -> DeploymentProgress:
         """Return once the release has started. Raises Unimplemented if the leader can't start it."""
         context, stack, request_id = self.context, preview.stack, SystemIds().new("request")
-        history = f"`swarmctl stack history {stack}`"
+        history = _suggest_history(request.release)
         context.output.on_interrupt = (
             f"interrupted: run `swarmctl operation ls`, and then {history}, to see whether the deployment started"
         )
@@ -378,9 +381,7 @@ class Deployment:
 
     async def _start(self, plan: ReleasePlan, builds: Sequence[BuildRecord] = ()) -> None:
         context = self.context
-        context.output.on_interrupt = (
-            f"interrupted: run `swarmctl stack history {plan.stack}` to see whether the release started"
-        )
+        context.output.on_interrupt = f"interrupted: run {_suggest_history(plan)} to see whether the release started"
         started = await self._submit(plan)
         if started is None:
             app = await fetch_app(context.client, plan.stack)
@@ -389,7 +390,7 @@ class Deployment:
                 await store_app_change(context.client, plan.stack, plan.change, app.revision)
             await Rollout(context, plan, self.observer, ReleaseStatus(), self._save).run(verifies=self.options.wait)
         else:
-            self._note_start(plan.stack, started.number)
+            self._note_start(plan, started.number)
             await save_builds(context, plan.stack, builds)
             await self._follow(started, plan)
         await self._report_outcome(plan)
@@ -474,17 +475,16 @@ class Deployment:
     async def _save(self, status: ReleaseStatus) -> None:
         self.status = status
 
-    def _note_start(self, stack: str, number: int) -> None:
+    def _note_start(self, plan: ReleasePlan, number: int) -> None:
         self.number, self.status = number, ReleaseStatus()
         self.context.output.on_interrupt = (
-            f"stopped waiting; the cluster continues release {number}. Run `swarmctl stack history {stack}` to see "
-            "its outcome"
+            f"stopped waiting; the cluster continues release {number}. Run {_suggest_history(plan)} to see its outcome"
         )
 
     async def _follow(self, release: Release, plan: ReleasePlan) -> None:
         """Show a release's events until it finishes or needs a promotion. Without ``wait``, stop once it is applied."""
         replay, cursor = _EventReplay(self.context, self.observer), ""
-        hint = _suggest_history(release.stack)
+        hint = _suggest_outcome(plan)
         # The leader keeps the order of the steps. An application's deployment still waits for its release command, to
         # report the outcome.
         leaves_jobs = plan.is_rollback or not plan.is_app
@@ -502,8 +502,7 @@ class Deployment:
             if not self.options.wait and is_applied:
                 if len(events) < len(reply.events) and (awaited := reply.events[len(events)].waits_for):
                     self.context.output.print_to_stderr(
-                        f"the cluster changes the remaining services if {awaited} succeeds; run `swarmctl stack "
-                        f"history {release.stack}` to see the outcome"
+                        f"the cluster changes the remaining services if {awaited} succeeds; {hint}"
                     )
                 errors = tuple(each for each in self.status.errors if not each.service and each.code != Code.CONFLICT)
                 self.status = ReleaseStatus(applied=len(plan.steps), errors=errors)
@@ -523,13 +522,19 @@ class Deployment:
             hosts = self._reachability.public_hosts
             addresses = tuple(*list_published_addresses(each, nodes, hosts) for each in running)
         addresses = tuple(map(self._reachability.annotate, addresses))
+        history = await self.context.client.releases.list(stack) if has_app_process(running) else ()
+        release, ailing = next((each for each in history if each.number == self.number), None), self.status.tolerated
         return format_deploy_result(
-            stack, running, addresses, is_ready=self.options.wait, as_lines=as_lines, ailing=self.status.tolerated
+            stack, running, addresses, is_ready=self.options.wait, as_lines=as_lines, ailing=ailing, release=release
         )
 
 
-def _suggest_history(stack: str) -> str:
-    return f"run `swarmctl stack history {stack}` to see the outcome of the release"
+def _suggest_history(plan: ReleasePlan) -> Remedy:
+    return suggest_history(plan.stack, is_app=plan.is_app)
+
+
+def _suggest_outcome(plan: ReleasePlan) -> str:
+    return f"run {_suggest_history(plan)} to see the outcome of the release"
 
 
 def in_turn[**Options, ResultT](

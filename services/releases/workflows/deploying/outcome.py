@@ -10,7 +10,7 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_serving
 from swarmbus.kit.model.objects import Service, get_allocated_ports
 from swarmbus.kit.model.releases.records import PlanAction, Release, ReleasePlan, ReleaseState, ReleaseStatus
-from swarmbus.kit.model.releases.remedies import suggest_rollback
+from swarmbus.kit.model.releases.remedies import suggest_removal, suggest_rollback, suggest_scaling
 from swarmbus.kit.model.releases.steps import has_step_result
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.app_directories import get_app_directory
@@ -100,7 +100,8 @@ def _describe(
     has_removed = any(step.spec is None and step.name not in {each.name for each in services} for step in changed)
     if is_first:
         if not plan.hint_scope.offered:
-            yield f"fix the cause and deploy again, or remove the stack with `swarmctl stack rm {plan.stack}`"
+            removal = suggest_removal(plan.stack, is_app=plan.is_app)
+            yield f"fix the cause and deploy again, or remove {plan.stack} with {removal}"
             # Only here, because a process that has worked may be needed.
             has_site = any(each.spec.endpoint.ports for each in lasting.values())
             if plan.hint_scope.keeps_replicas and has_site and not sites and broken and broken <= {*others}:
@@ -120,7 +121,7 @@ def _format_with_ports(service: Service) -> str:
 
 
 def _format_scale_hint(plan: ReleasePlan, names: Sequence[str]) -> str:
-    scale = f"swarmctl service scale {' '.join(f'{name}=0' for name in names)}"
+    scale = suggest_scaling(plan.stack, names, "0", is_app=plan.is_app, backticks=False)
     deploy = plan.hint_scope.format_deploy_command(plan.stack)
     return f"  hint: if the site works without {', '.join(names)}, run `{scale} && {deploy}`"
 

@@ -28,10 +28,12 @@ from swarmbus.kit.errors import (
     Unimplemented,
 )
 from swarmbus.kit.model.releases.records import Release, ReleaseState, get_latest_number
-from swarmbus.kit.model.releases.remedies import suggest_rollback
+from swarmbus.kit.model.releases.remedies import suggest_history, suggest_rollback
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID
 from swarmbus.kit.model.stored_operations import OperationState, StoredOperation
+from swarmbus.kit.model.workloads.app_variables import has_app_process
 from swarmbus.operations.context import Context
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.stored.submission import retry_while_following
 
 NOT_CHANGED: Final = "interrupted: no service was changed"
@@ -62,7 +64,7 @@ def may_plan_again(history: Sequence[Release], follows: int) -> bool:
 async def wait_for_turn(context: Context, stack: str, timeout_s: float | None, *, is_deployment: bool) -> int:
     """Return the number of the stack's latest release, once a change may follow it."""
     started_at = context.clock.monotonic()
-    announced = ""
+    announced, is_app = "", False
     polls = count()
     while True:
         try:
@@ -72,24 +74,26 @@ async def wait_for_turn(context: Context, stack: str, timeout_s: float | None, *
             return 0
         blocking = find_blocking_release(history, is_deployment=is_deployment)
         if blocking is not None:
-            name, text = f"release {blocking.number} of {stack}", _describe_wait(blocking, history)
+            name = f"release {blocking.number} of {stack}"
         elif preparing is not None:
             name = f"the {preparing.scope.title}"
-            text = _describe_preparation(preparing)
         else:
             return get_latest_number(history)
         if next(polls) % _POLLS_PER_SAFE_MODE_CHECK == 0 and await _is_in_safe_mode(context):
             await cancel_preparations(context, stack)  # One would otherwise undo this change when safe mode ends.
             return get_latest_number(history)
         if name != announced:
-            announced = name
+            announced, is_app = name, has_app_process(await list_stack_services(context, stack))
             context.output.on_interrupt = NOT_CHANGED
-            context.output.print_to_stderr(text)
+            if blocking is not None:
+                context.output.print_to_stderr(_describe_wait(blocking, history, is_app=is_app))
+            elif preparing is not None:
+                context.output.print_to_stderr(_describe_preparation(preparing))
         if timeout_s is not None and context.clock.monotonic() - started_at >= timeout_s:
             context.output.on_interrupt = ""
             raise DeadlineExceeded(
                 f"{name} is still in progress, so nothing was changed",
-                hint=f"try again when `swarmctl stack history {stack}` shows its outcome",
+                hint=f"try again when {suggest_history(stack, is_app=is_app)} shows its outcome",
             )
         await asyncio.sleep(POLL_S)
 
@@ -149,12 +153,12 @@ def _describe_preparation(operation: StoredOperation) -> str:
     return f"waiting for the {operation.scope.title}; to cancel it, run {operation.format_command('cancel')}"
 
 
-def _describe_wait(blocking: Release, history: Sequence[Release]) -> str:
+def _describe_wait(blocking: Release, history: Sequence[Release], *, is_app: bool) -> str:
     text = f"waiting for release {blocking.number} of {blocking.stack}, which is in progress"
     verified = [release for release in history if release.state is ReleaseState.SUCCEEDED and release.can_restore]
     if not verified or blocking.is_partial:
         return text
-    return f"{text}; to cancel it, run {suggest_rollback(blocking.stack, is_app=False, to=verified[-1].number)}"
+    return f"{text}; to cancel it, run {suggest_rollback(blocking.stack, is_app=is_app, to=verified[-1].number)}"
 
 
 async def _is_in_safe_mode(context: Context) -> bool:

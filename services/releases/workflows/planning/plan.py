@@ -41,7 +41,7 @@ from swarmbus.kit.model.syntax.scaling_syntax import format_canary_steps, format
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.text import format_count
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.app_variables import PROGRAM
+from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_app_process
 from swarmbus.kit.model.workloads.isolation import with_default_isolation
 from swarmbus.kit.model.workloads.persistent_paths import add_missing_directories
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale, get_desired_replicas
@@ -392,10 +392,13 @@ def format_plan(plan: DeploymentPlan, format_difference: DifferenceFormatter = f
 def format_access(plan: DeploymentPlan, *, only_new: bool = False) -> list[str]:
     """Return one line for each kind of access and its services. A plan that changes nothing has only new access."""
     groups: dict[str, list[str]] = {}
+    processes = {step.name for step in plan.steps if step.spec and is_app_process(step.spec)}
     for each in plan.access:
         if each.is_new or not (only_new or plan.has_no_changes):
             users = f" of {', '.join(each.services)}" if each.services else ""
             name = each.name if each.name.isprintable() else repr(each.name)
+            if name == "driver process" and processes.issuperset(each.services):
+                name = "runs without a container"
             groups.setdefault(f"{'! new' if each.is_new else '='} {each.kind}{users}", []).append(name)
     return [f"{title}: {', '.join(names)}" for title, names in groups.items()]
 

@@ -18,7 +18,7 @@ from swarmbus.kit.model.objects import Config, Secret, Service
 from swarmbus.kit.model.port_protections import describe_kept_protections, keep_protections
 from swarmbus.kit.model.previous_release.version_labels import without_version_labels
 from swarmbus.kit.model.releases import records
-from swarmbus.kit.model.releases.remedies import suggest_rollback
+from swarmbus.kit.model.releases.remedies import suggest_history, suggest_rollback
 from swarmbus.kit.model.releases.steps import resolve_secret_and_config_ids
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.admin_only import AdminOnly
@@ -91,9 +91,8 @@ async def roll_back_stack(
     found = await (search.find_named(to) if to else search.find_previous())
     if found is None:
         missing = NotFound(f"{stack} has no {f'release or version {to}' if to else 'previous version'}")
-        missing.add_note(
-            f"`swarmctl stack history {stack}` lists its releases; `swarmctl service rollback` undoes the last update of one service"
-        )
+        other = "" if is_app else "; `swarmctl service rollback` undoes the last update of one service"
+        missing.add_note(f"{suggest_history(stack, is_app=is_app)} lists its releases{other}")
         raise missing
     number, target = found.number, found.plan
     inputs = await restore_build_inputs(context, history, number)
@@ -302,13 +301,11 @@ async def _order_restore(
 
 
 def _format_redeploy_hint(number: int, target: records.ReleasePlan) -> str:
-    history = f"swarmctl stack history {target.stack} {number}"
+    history = suggest_history(target.stack, is_app=target.is_app, number=number)
     if target.built or target.is_app:
-        return (
-            f"check out the source code of release {number}, and run `swarmctl deploy`; `{history}` names its version"
-        )
+        return f"check out the source code of release {number}, and run `swarmctl deploy`; {history} names its version"
     return (
-        f"save the stack file that `{history}` prints, set its images to the listed ones, and run "
+        f"save the stack file that {history} prints, set its images to the listed ones, and run "
         f"`swarmctl stack deploy -c FILE {target.stack}`, which also creates the file's networks"
     )
 

@@ -121,7 +121,7 @@ class TargetSearch:
         if named and not any(each.can_restore for each in named):
             reason = "changed only variables or settings" if named[0].is_partial else "was not completely deployed"
             raise FailedPrecondition(
-                f"release {named[0].number} of stack {named[0].stack} {reason}, so it cannot be restored"
+                f"release {named[0].number} of {named[0].stack} {reason}, so it cannot be restored"
             )
         release = next((each for each in named if each.can_restore), None)
         return None if release is None else await self._build_target(release)
@@ -216,6 +216,8 @@ class TargetSearch:
 
 
 def _has_version(release: Release, version: str) -> bool:
+    if version == release.commit[:7] and not release.is_dirty:
+        return True
     return any(version in (parse_image_version(image), split_image(image)[1]) for image in release.images.values())
 
 

@@ -14,7 +14,7 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.port_responses import PORT_HINT, Reach
 from swarmbus.kit.model.releases.records import HintScope, ReleasePlan
-from swarmbus.kit.model.releases.remedies import suggest_rollback
+from swarmbus.kit.model.releases.remedies import suggest_other_check, suggest_rollback
 from swarmbus.kit.model.releases.steps import has_rollback_state, has_step_result
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import RestartCondition, TaskState, UpdateOrder, UpdateState
@@ -54,9 +54,8 @@ async def describe_held_task(context: Context, service: Service, failure: PortFa
     report = StartupFailed(f"warning: {service.name}: the new task returns errors, so the old version keeps serving")
     with suppress(SwarmError):
         _add_log_lines(report, service.spec, await _fetch_log_lines(context, failure.task_id), plan.hint_scope)
-    report.add_note(
-        f"  hint: if it isn't only starting, cancel this release with {suggest_rollback(plan.stack, is_app=False)}"
-    )
+    rollback = suggest_rollback(plan.stack, is_app=plan.is_app)
+    report.add_note(f"  hint: if it isn't only starting, cancel this release with {rollback}")
     return [str(report), *report.__notes__]
 
 
@@ -90,7 +89,7 @@ async def _describe_task_failure(
     _add_log_lines(
         error, _get_released_spec(service, plan), lines, plan.hint_scope, JOB_LINES if progress.job else LINES
     )
-    for hint in _list_task_hints(service, task):
+    for hint in _list_task_hints(service, task, plan):
         error.add_note(f"  hint: {hint}")
     if is_rolled_back and progress.desired:
         image = format_short_image(image) if (image := service.spec.task.container.image) else name
@@ -138,15 +137,15 @@ def _is_restarted(service: Service, task: Task | None) -> bool:
     return condition is RestartCondition.ANY or (condition is RestartCondition.ON_FAILURE and not is_complete)
 
 
-def _list_task_hints(service: Service, task: Task | None) -> Iterator[str]:
+def _list_task_hints(service: Service, task: Task | None, plan: ReleasePlan) -> Iterator[str]:
     if task is None:
         return
     code, check = get_status_reason(task.status).code, service.spec.task.container.health_check
     if code is ReasonCode.NEVER_HEALTHY and check is not None and check.test[:1] == ("TCP",):
-        yield f"{PORT_HINT}; if it needs longer to start, raise the health check's start_period"
+        yield PORT_HINT + "; if it needs longer to start, raise the health check's start_period" * plan.has_stack_file
         yield from load_server_checks().list_port_hints(service.spec, f"{task.status.message} {task.status.error}")
     if task.status.state is TaskState.COMPLETE:
-        if is_server(service.spec):
+        if is_server(service.spec) or not plan.has_stack_file:
             yield "a server must stay in the foreground"
         else:
             yield "if it is meant to run once, set `deploy: {mode: replicated-job}`; a server must stay in the foreground"
@@ -197,16 +196,15 @@ async def _describe_port_failure(
         )
     error.add_note(f"  hint: run `swarmctl logs {failure.task_id}` for the full output")
     if result.may_be_starting or result.is_timed_out:
-        error.add_note(
-            "  hint: if it needs longer to start, use --timeout, or set `x-verify: {timeout: 5m}` for the service"
-        )
-    elif result.is_server_error and failure.waited_s < get_deadline(service.spec, plan):
+        key = ", or set `x-verify: {timeout: 5m}` for the service" * plan.has_stack_file
+        error.add_note(f"  hint: if it needs longer to start, use --timeout{key}")
+    elif result.is_server_error and failure.waited_s < get_deadline(service.spec, plan) and plan.has_stack_file:
         error.add_note("  hint: if it returns errors while it starts, set `x-verify: {timeout: 2m}` for the service")
     spec = service.spec
     may_overlap = spec.update.order is UpdateOrder.START_FIRST or spec.update.canary
-    if service.previous_spec is not None and not may_overlap and not spec.task.container.mounts:
+    if plan.has_stack_file and service.previous_spec is not None and not may_overlap and not spec.task.container.mounts:
         error.add_note("  hint: with `order: start-first`, the old version would have kept serving")
-    error.add_note("  hint: if this result is expected, use --check-path PATH or --check-path none, or set `x-verify`")
+    error.add_note(f"  hint: {suggest_other_check(plan)}")
     return error
 
 
@@ -219,10 +217,12 @@ async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
 def _add_log_lines(
     error: StartupFailed, spec: ServiceSpec, lines: Sequence[str], scope: HintScope, count: int = LINES
 ) -> None:
-    """Add the last ``count`` lines, and the hints for all of them."""
+    """Add the last ``count`` lines, and an application's exception and hints from all of them."""
     checks = load_server_checks()
-    for line in lines[-count:]:
-        error.add_note(f"    {checks.shorten_log_line(line)}")
+    if is_app_process(spec) and (cause := checks.find_exception(lines)):
+        error.add_note(f"  cause: {cause}")
+    for line in list(checks.shorten_tracebacks(lines))[-count:]:
+        error.add_note(f"    {line}")
     if is_app_process(spec):
         for hint in checks.list_log_hints(spec, lines, scope):
             error.add_note(f"  hint: {hint}")

@@ -45,7 +45,8 @@ class ServerChecks(Struct, frozen=True, kw_only=True):
     """Returns the hints for a task with this status, which never accepted a connection."""
     is_log_noise: Callable[[str], bool] = lambda line: False
     """Returns whether a line of a stack trace would only displace the error message."""
-    shorten_log_line: Callable[[str], str] = str
+    shorten_tracebacks: Callable[[Sequence[str]], Iterable[str]] = tuple
+    find_exception: Callable[[Sequence[str]], str] = lambda lines: ""
     list_log_hints: Callable[[ServiceSpec, Sequence[str], HintScope], Iterable[str]] = lambda spec, lines, scope: ()
     """Returns the hints for the last output of a service that is built from source."""
 

@@ -6,7 +6,6 @@ import re
 from typing import Final
 
 from swarmbus.features.applications.core.build_hints import format_env_hint
-from swarmbus.features.applications.core.log_errors import UNKNOWN_CAUSE
 from swarmbus.features.applications.special_variables import NODE_VERSION
 
 _PACKAGE: Final = re.compile(r"gyp ERR! cwd \S*node_modules/((?:@[\w.-]+/)?[\w.-]+)")
@@ -47,6 +46,6 @@ def list_native_module_remedies(output: str, node_major: int) -> list[str]:
     major = _SAFE_MAJOR if node_major < _MODERN_GYP_MAJOR else (node_major - 1) // 2 * 2  # Even versions are LTS.
     other = f"it may not compile with Node.js {node_major}; upgrade the package, or {format_version_remedy(major)}"
     is_version_error = node_major < _MODERN_GYP_MAJOR or re.search(r"v8::|'v8'|\b(?:v8[\w-]*|nan\w*)\.h", output)
-    default = other if is_version_error else UNKNOWN_CAUSE
+    default = other if is_version_error else "see the compiler's error above"
     remedy = next((remedy for pattern, remedy in _REMEDIES if re.search(pattern, output)), default)
     return [f"{name} has no prebuilt binary that could be downloaded, and failed to compile: {remedy}"]

@@ -13,13 +13,12 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.toolchain import APP_DIR, PLACEHOLDER, BuildCommand, BuildRequest
 from swarmbus.features.applications.core.build_hints import format_env_hint
-from swarmbus.features.applications.core.log_errors import UNKNOWN_CAUSE, find_missing_variables
+from swarmbus.features.applications.core.log_errors import find_missing_variables
 from swarmbus.features.applications.detection.command_tokens import list_command_tokens
 from swarmbus.features.applications.detection.python import (
     SETTINGS_MODULE,
     read_code,
 )
-from swarmbus.features.applications.detection.python_packages import find_missing_package
 
 _VARIABLE: Final = "DJANGO_SETTINGS_MODULE"
 _SELECTS_SETTINGS: Final = re.compile(rf"""(?:{_VARIABLE}=|--settings[= ])["']?([\w.]+)""")
@@ -140,4 +139,4 @@ def _diagnose_failure(
         rf"in execute_if_local|CommandError|SystemCheckError|OperationalError|PermissionError|{PLACEHOLDER}", output
     ):
         remedies.append("to skip this step, " + format_env_hint("DISABLE_COLLECTSTATIC=1"))
-    return remedies if remedies or find_missing_package(output) else [UNKNOWN_CAUSE]
+    return remedies

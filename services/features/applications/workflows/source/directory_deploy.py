@@ -43,6 +43,7 @@ from swarmbus.kit.errors import (
 )
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import HintScope, Release, ReleaseState
+from swarmbus.kit.model.releases.remedies import suggest_removal
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_variables import PROGRAM, is_app_process
@@ -228,13 +229,11 @@ def _with_origin_labels(
         is_disjoint = {each.annotations.name for each in file.services}.isdisjoint(each.name for each in existing)
         if existing and is_disjoint and not is_same_app(known, origin):
             others = ", ".join(sorted(each.name.removeprefix(f"{file.name}_") for each in existing)[:_LISTED_MAX])
-            raise _name_conflict_error(
-                file.name, f"stack {file.name} has the services {others}, and this directory defines none of them"
-            )
+            reason = f"{file.name} has the services {others}, and this directory defines none of them"
+            raise _name_conflict_error(file.name, reason, is_app=bool(known))
         if known and is_different_app(known, origin):
-            raise _name_conflict_error(
-                file.name, f"{file.name} is a different application, deployed from {format_origin(known)}"
-            )
+            reason = f"{file.name} is a different application, deployed from {format_origin(known)}"
+            raise _name_conflict_error(file.name, reason, is_app=True)
     label = origin.label if replaces else update_origin_label(known, origin)
 
     def with_label(spec: ServiceSpec) -> ServiceSpec:
@@ -251,11 +250,9 @@ def _find_origin_label(existing: Sequence[Service]) -> str:
     return next(filter(None, (each.spec.annotations.labels.get(PROGRAM) for each in existing)), "")
 
 
-def _name_conflict_error(name: str, reason: str) -> FailedPrecondition:
+def _name_conflict_error(name: str, reason: str, *, is_app: bool) -> FailedPrecondition:
     error = FailedPrecondition(reason)
-    error.add_note(
-        f"deploy under another name with --name, or remove the existing stack first: swarmctl stack rm {name}"
-    )
+    error.add_note(f"deploy under another name with --name, or first run {suggest_removal(name, is_app=is_app)}")
     error.add_note("if this is the same application, or you want to replace the existing one, use --replace")
     return error
 
