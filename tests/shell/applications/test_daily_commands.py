@@ -158,7 +158,9 @@ def test_logs_select_own_processes_unless_service_has_same_name(swarmctl: Swarmc
 def test_app_ls_and_completion_list_applications(swarmctl: Swarmctl) -> None:
     assert swarmctl("app ls --format '{{.Name}} {{.Status}}'") == "blog running\nshop running\n"
     assert [each["name"] for each in json.loads(swarmctl("app info blog --json"))["processes"]] == ["web"]
-    assert "has no URL" in swarmctl("app open", 1)
+    error = swarmctl("app open", 1)
+    assert ("has no URL" in error, "stack" in error) == (True, False)
+    assert "stack" not in swarmctl("logs --build", 3)
     for command in "app info", "env set", "run", "logs", "stats -a":
         assert "blog" in swarmctl(f"__complete {command} b").split()
     for command, hint in {

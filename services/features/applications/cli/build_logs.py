@@ -26,8 +26,8 @@ async def show_build_log(context: Context, flags: argparse.Namespace) -> int:
         text = await releases.read_build_log(stack, found[-1])
     if not text:
         raise NotFound(
-            f"stack {stack!r} has no build log{'' if number is None else f' for release {number}'}",
-            hint=f"`swarmctl stack history {stack}` lists the releases; local Docker builds store no log",
+            f"{stack} has no build log{'' if number is None else f' for release {number}'}",
+            hint=f"`swarmctl history --app {stack}` lists the releases; local Docker builds store no log",
         )
     context.output.print_lines(text.removesuffix("\n"))
     return 0

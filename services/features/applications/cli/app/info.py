@@ -105,9 +105,7 @@ def _format_deployers(app: AppInfo) -> str:
 async def _open_app(context: Context, flags: argparse.Namespace) -> None:
     app = await fetch_app_info(context, await resolve_app(context, flags, is_read_only=True))
     if not app.url:
-        raise FailedPrecondition(
-            f"application {app.name} has no URL", hint=f"`swarmctl stack services {app.name}` lists its published ports"
-        )
+        raise FailedPrecondition(f"application {app.name} has no URL", hint="only a `web` process gets one")
     context.output.print_line(app.url)
     context.output.flush()
     # Without a display, Python would start a text browser in this terminal.
