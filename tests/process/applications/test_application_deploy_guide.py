@@ -195,6 +195,9 @@ def test_heroku_guide_moves_variables_database_domain_and_job(reader: Reader) ->
     *steps, scheduling = read_steps(HEROKU_GUIDE)
     for step in steps:
         reader.follow(step)
+    imported = reader.run("swarmctl db import shop_db --replace --from-file ~/heroku.dump")
+    reader.run(re.findall("`(swarmctl db restore .*)`", imported)[0])
+    assert "Second" in reader.run("swarmctl db connect shop_db-previous -c 'select * from posts_post'")
 
     reader.follow(scheduling.replace("clearsessions", "dumpdata posts"))
     assert "Second" in reader.run("swarmctl service update --force shop_cleanup && swarmctl logs shop_cleanup")

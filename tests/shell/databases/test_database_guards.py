@@ -318,7 +318,13 @@ def test_rejected_rollback_of_server_names_database_commands() -> None:
 
 @pytest.mark.parametrize("is_deployed", [True, False])
 @pytest.mark.parametrize(
-    "command", ["rm shop_db --force --confirm shop_db", "promote shop_db --replace shop_old -f", "rotate shop_db"]
+    "command",
+    [
+        "rm shop_db --force --confirm shop_db",
+        "promote shop_db --replace shop_old -f",
+        "promote shop_old --replace shop_db -f",
+        "rotate shop_db",
+    ],
 )
 def test_operator_cannot_cut_off_client_in_hidden_stack(command: str, is_deployed: bool) -> None:
     cluster = build_cluster(*(define(name, is_confined=True) for name in ("shop_db", "shop_old")))

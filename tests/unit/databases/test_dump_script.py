@@ -161,8 +161,8 @@ def test_existing_roles_get_no_grants_or_members_but_logins_keep_policies() -> N
     ]
 
 
-def test_only_cleanup_before_first_object_is_skipped() -> None:
+@pytest.mark.parametrize("entry", [b"-- Name: t; Type: TABLE; Schema: public; Owner: -\n", b"CREATE TABLE t ();\n"])
+def test_only_cleanup_before_first_object_is_skipped(entry: bytes) -> None:
     cleanup = b"ALTER TABLE ONLY t DROP CONSTRAINT c;\nCREATE OR REPLACE VIEW v AS\nSELECT 1;\nDROP TABLE t;\n"
-    entry = b"-- Name: t; Type: TABLE; Schema: public; Owner: -\n"
     script = open_script(b"SET a = 1;\n" + cleanup + entry + cleanup + TRAILER, 100)
-    assert b"".join(each.text + b"\n" for each in script) == b"SET a = 1;\n" + cleanup
+    assert b"".join(each.text + b"\n" for each in script).replace(entry, b"") == b"SET a = 1;\n" + cleanup

@@ -7,6 +7,7 @@ import asyncio
 import os
 import sys
 import tempfile
+from asyncio import CancelledError
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from pathlib import Path
@@ -25,13 +26,14 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.features.databases.records import RemoteBackup
 from swarmbus.features.databases.task_contract import DumpFormat, ImportOptions
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, Unavailable
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
 from swarmbus.kit.model.syntax.time_format import format_size, format_timestamp
 from swarmbus.kit.model.text import format_count
 from swarmbus.kit.runtime.files import sync_directory
+from swarmbus.operations.context import fetch_cluster_time
 
 STREAM: Final = "-"
 CHUNK_BYTES: Final = 1 << 20
@@ -300,7 +302,15 @@ async def _import(context: Context, flags: argparse.Namespace) -> None:
         excluded_objects=tuple(flags.exclude_object),
         replaces=flags.replace,
     )
-    result = await import_database(context, flags.name, source, locale=flags.locale or "", options=options)
+    if flags.replace and sys.stdin.isatty():
+        context.confirm_name(flags.name, None, f"This drops the current data of {flags.name}. ")
+    started_at = await fetch_cluster_time(context)
+    try:
+        result = await import_database(context, flags.name, source, locale=flags.locale or "", options=options)
+    except Unavailable, CancelledError:
+        if flags.replace:  # The import may have finished.
+            _report_previous_data(context, flags.name, started_at)
+        raise
     context.output.print_warnings(result.warnings)
     if not result.tables:
         raise FailedPrecondition(
@@ -313,8 +323,12 @@ async def _import(context: Context, flags: argparse.Namespace) -> None:
         f"imported {rows} in {format_count(len(result.tables), 'table')}, the same as in the source"
     )
     if flags.replace:
-        restore = swarmctl("db restore", flags.name, "--at", format_timestamp(result.loaded_at))
-        context.output.print_to_stderr(f"to get a copy of the previous data, run {restore}")
+        _report_previous_data(context, flags.name, result.loaded_at)
+
+
+def _report_previous_data(context: Context, name: str, at: float) -> None:
+    restore = swarmctl("db restore", name, "--at", format_timestamp(at), "--as", f"{name}-previous")
+    context.output.print_to_stderr(f"to get a copy of the data that {name} had before the import, run {restore}")
 
 
 def _open_input(flags: argparse.Namespace) -> AsyncGenerator[bytes]:

@@ -130,8 +130,10 @@ class DumpScript:
 
     def __iter__(self) -> Iterator[Statement]:
         """Like ``read_statements``, with the kind and the object of each. An import has nothing to clean up."""
+        has_objects = False
         for text in self.read_statements():
-            if self._entry.type or not _CLEANUP.match(text):
+            has_objects |= bool(self._entry.type) or text.startswith((b"CREATE TABLE", b"COPY", b"INSERT"))
+            if has_objects or not _CLEANUP.match(text):
                 yield Statement(text, classify_statement(text), self._entry)
 
     def read_statements(self) -> Iterator[bytes]:

@@ -307,7 +307,8 @@ async def choose_unused_name(context: Context, source: Database, suffix: str) ->
 
 
 async def _check_candidate(context: Context, candidate: Database, old: Database) -> None:
-    await check_clients_are_visible(context, candidate.name)
+    for database in (candidate, old):
+        await check_clients_are_visible(context, database.name)
     services = await context.client.services.list()
     clients = [each.name for each in definitions.list_attached_services(services, candidate)]
     reasons: Iterable[tuple[object, str]] = (

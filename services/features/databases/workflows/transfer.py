@@ -25,6 +25,7 @@ from swarmbus.features.databases.core.task_output import decode_output
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.databases.task_contract import PROGRAM, DumpFormat, ImportOptions, ImportResult, Program
 from swarmbus.features.databases.workflows import lifecycle
+from swarmbus.features.databases.workflows.attached import check_clients_are_visible
 from swarmbus.features.databases.workflows.differences import print_differences
 from swarmbus.features.databases.workflows.records import find_record, update_record
 from swarmbus.features.databases.workflows.restore_sources import wait_until_archived
@@ -124,6 +125,7 @@ async def import_database(
         if options and options.replaces:
             if not has_archiver(database):
                 raise FailedPrecondition(f"cannot replace the data of {name}, because it has no backups")
+            await check_clients_are_visible(context, name)
             await wait_until_archived(context, database)
         context.output.on_interrupt = (
             f"{name} is either unchanged or has the whole import: check it with `swarmctl db connect`"

@@ -44,7 +44,10 @@ def create_roles(admin: Connection, plan: RolePlan) -> None:
     for name, role in plan.list_created_roles().items():
         quoted = quote_name(name)
         if name in existing:
-            raise InvalidArgument(f"cannot create role {name!r}, because it is in use; import into a new database")
+            raise InvalidArgument(
+                f"cannot create role {name!r}, because it is in use; import into a new database, and then give this "
+                "one its data with `swarmctl db promote`"
+            )
         admin.execute(
             f"CREATE ROLE {quoted} NOLOGIN {'BYPASSRLS' * role.bypasses_policies}; "
             f"COMMENT ON ROLE {quoted} IS '{IMPORTED_ROLE_COMMENT}'; GRANT {quoted} TO {APP_ROLE}, {READER_ROLE}"
