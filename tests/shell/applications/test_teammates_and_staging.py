@@ -21,10 +21,11 @@ from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.workloads.chosen_port import PUBLISHED_PORT
 from swarmbus.operations.apps import fetch_app, store_app_change
 from tests.shell.releases.test_releases import Blog, acting_as, run
+from tests.support.components.user_requests import build_spec
 
 __all__ = ["run"]
 
-COPIED = {"PAGE_SIZE": "20", "STRIPE_SECRET_KEY": "sk_1", "PERSISTENT_PATHS": "media"}
+COPIED = {"PAGE_SIZE": "20", "STRIPE_SECRET_KEY": "sk_1", "SENTRY_DSN": "https://key@errors.example.org/1"}
 OMITTED = {
     "ALLOWED_HOSTS": "shop.example.org",
     "SITE_URL": "https://shop.example.org",
@@ -32,6 +33,10 @@ OMITTED = {
     "DB_HOST": "db.example.org",
     "REPORTS": "postgresql+psycopg://db.example.org/shop",
     "QUEUE": "rediss://queue.example.org",
+    "SEARCH": "https://user:password@search.example.org",
+    "REPLICA_DB_PASSWORD": "password",
+    "AWS_STORAGE_BUCKET_NAME": "uploads",
+    "FIELD_ENCRYPTION_KEY": "key",
 }
 
 
@@ -53,6 +58,17 @@ def test_staging_gets_settings_but_no_key_or_address_of_production(run) -> None:
         assert (await fetch_app(blog.client, "blog")).environment == production
         with pytest.raises(InvalidArgument, match="an application with variables"):
             await copy_variables(create_context(blog), "bolg", "staging")
+
+    run(test)
+
+
+def test_deployed_application_gets_no_copy(run) -> None:
+    async def test(blog: Blog) -> None:
+        await store_app_change(blog.client, "shop", AppChange.of_variables(COPIED))
+        await blog.client.services.create(build_spec("blog_web"))
+        with pytest.raises(InvalidArgument, match="only to a new application"):
+            await copy_variables(create_context(blog), "shop", "blog")
+        assert not (await fetch_app(blog.client, "blog")).variables
 
     run(test)
 

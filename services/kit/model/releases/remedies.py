@@ -31,8 +31,10 @@ def suggest_other_check(plan: ReleasePlan) -> str:
     return f"if this result is expected, use --check-path PATH or --check-path none{key}"
 
 
-def suggest_removal(stack: str, *, is_app: bool) -> Remedy:
-    return swarmctl("app rm" if is_app else "stack rm", stack)
+def suggest_removal(stack: str, *, is_app: bool) -> str:
+    if is_app:
+        return f"delete {stack} and its data with {swarmctl('app rm', stack)}"
+    return f"remove {stack} with {swarmctl('stack rm', stack)}"
 
 
 def suggest_scaling(stack: str, services: Iterable[str], size: str, *, is_app: bool, backticks: bool = True) -> Remedy:

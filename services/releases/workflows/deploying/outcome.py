@@ -14,6 +14,7 @@ from swarmbus.kit.model.releases.remedies import suggest_removal, suggest_rollba
 from swarmbus.kit.model.releases.steps import has_step_result
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.app_directories import get_app_directory
+from swarmbus.kit.model.workloads.app_variables import has_app_process
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,
@@ -100,8 +101,8 @@ def _describe(
     has_removed = any(step.spec is None and step.name not in {each.name for each in services} for step in changed)
     if is_first:
         if not plan.hint_scope.offered:
-            removal = suggest_removal(plan.stack, is_app=plan.is_app)
-            yield f"fix the cause and deploy again, or remove {plan.stack} with {removal}"
+            removal = suggest_removal(plan.stack, is_app=has_app_process(services))
+            yield f"fix the cause and deploy again, or {removal}"
             # Only here, because a process that has worked may be needed.
             has_site = any(each.spec.endpoint.ports for each in lasting.values())
             if plan.hint_scope.keeps_replicas and has_site and not sites and broken and broken <= {*others}:

@@ -220,7 +220,7 @@ def _add_log_lines(
     """Add the last ``count`` lines, and an application's exception and hints from all of them."""
     checks = load_server_checks()
     if is_app_process(spec) and (cause := checks.find_exception(lines)):
-        error.add_note(f"  cause: {cause}")
+        error.add_note(f"  exception: {cause}")
     for line in list(checks.shorten_tracebacks(lines))[-count:]:
         error.add_note(f"    {line}")
     if is_app_process(spec):

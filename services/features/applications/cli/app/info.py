@@ -94,7 +94,7 @@ def _format_schedule(job: AppProcess, now: float) -> str:
 def _format_deployers(app: AppInfo) -> str:
     if app.admin_only:
         return f"only admins, because {app.admin_only}; see `swarmctl app share {app.name}`"
-    return ", ".join(("admins", *(("operators of the stack",) if app.operators is None else app.operators)))
+    return ", ".join(("admins", *(("its operators",) if app.operators is None else app.operators)))
 
 
 @declare_command(

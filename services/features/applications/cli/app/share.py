@@ -17,6 +17,7 @@ from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.status.remedy import swarmctl
+from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.operations.admin_only import describe_operator_access
 from swarmbus.releases.workflows.stack.options import DeployOptions
 
@@ -45,6 +46,8 @@ async def _share_app(context: Context, flags: argparse.Namespace) -> CommandExit
             return code
         if not (deployment.options.wait and deployment.is_complete):
             note(f"{app} will be shared when release {deployment.number} succeeds")
+            if flags.user:
+                raise FailedPrecondition(f"{flags.user} was not added: run this command again after that release")
             return code
     if flags.user:
         await _add_operator(context, flags, app)
@@ -70,7 +73,10 @@ async def _add_operator(context: Context, flags: argparse.Namespace, app: str) -
         )
     if not may_access_stack(app, user.stacks):
         await users.update(user.name, stacks=(*user.stacks, app))
-    context.output.print_to_stderr(f"{user.name} can manage {app} with the credential that they have")
+    context.output.print_to_stderr(
+        f"{user.name} can manage {app}. No credential was written: theirs is valid until "
+        f"{format_timestamp(user.ends_at)}, and {swarmctl('user renew', user.name)} replaces it"
+    )
 
 
 COMMANDS = (_share_app,)

@@ -252,7 +252,7 @@ def _find_origin_label(existing: Sequence[Service]) -> str:
 
 def _name_conflict_error(name: str, reason: str, *, is_app: bool) -> FailedPrecondition:
     error = FailedPrecondition(reason)
-    error.add_note(f"deploy under another name with --name, or first run {suggest_removal(name, is_app=is_app)}")
+    error.add_note(f"deploy under another name with --name, or first {suggest_removal(name, is_app=is_app)}")
     error.add_note("if this is the same application, or you want to replace the existing one, use --replace")
     return error
 
