@@ -72,14 +72,14 @@ class Uploader:
         master_key: str,
         status: Status,
         store_status: Callable[[Status], Awaitable[None]],
-        capture: Callable[[], Awaitable[CapturedState | None]],
+        capture: Callable[[], Awaitable[CapturedState]],
     ) -> None:
         self._context = context
         self._capture = capture
         self._settings = settings
         self._destination = destination
         self._key = master_key
-        self._status = status
+        self.status = status
         self._store_status = store_status
         self._digest = (-1, "")
         """The version of the store that was last examined, and its digest."""
@@ -87,42 +87,36 @@ class Uploader:
         self._retries = Retries(context.clock)
         self._unreadable: frozenset[str] = frozenset()
 
-    @property
-    def status(self) -> Status:
-        return self._status
-
     async def set_status(self, status: Status) -> None:
-        self._status = status
+        self.status = status
         async with self._status_lock:  # The inspector writes concurrently.
-            await self._store_status(self._status)
+            await self._store_status(self.status)
 
     async def update(self, **changes: object) -> None:
-        await self.set_status(replace(self._status, **changes))
+        await self.set_status(replace(self.status, **changes))
 
     async def list_saved_images(self) -> tuple[str, ...] | None:
         """Return the images that the destination must have, or None if their upload is due."""
-        captured, status = await self._capture(), self._status
-        if captured is None or status.images.pending_since or status.images.digest != _digest_images(captured):
+        captured, status = await self._capture(), self.status
+        if status.images.pending_since or status.images.digest != _digest_images(captured):
             return None
         absent = {*captured.optional_images, *status.missing_images, *self._unreadable}
         return tuple(each for each in captured.details.images if each not in absent)
 
-    async def _record_changes(self) -> CapturedState | None:
-        """Capture the state, and record the uploads that it needs. Return None if the leader isn't ready."""
-        if (captured := await self._capture()) is None:
-            return None
+    async def _record_changes(self) -> CapturedState:
+        """Capture the state, and record the uploads that it needs."""
+        captured = await self._capture()
         if self._digest[0] != captured.version:
             self._digest = captured.version, await asyncio.to_thread(captured.compute_digest, self._key)
-        now, status = captured.details.at, self._status
+        now, status = captured.details.at, self.status
         images = _mark_pending(status.images, _digest_images(captured), now)
         await self.update(state=_mark_pending(status.state, self._digest[1], now), images=images)
         return captured
 
     async def upload_changes(self) -> None:
         """Do the work that is due for the cluster's current state, and record its outcome in the status."""
-        if (captured := await self._record_changes()) is None:
-            return
-        now, status, images = captured.details.at, self._status, self._status.images
+        captured = await self._record_changes()
+        now, status, images = captured.details.at, self.status, self.status.images
         if (
             images.pending_since
             or images.error
@@ -130,17 +124,14 @@ class Uploader:
             or (status.missing_images and self._retries.is_due("missing images"))
         ):
             await self._attempt("images", self._save_images, captured)
-            if (captured := await self._record_changes()) is None:
+            captured = await self._record_changes()
+            has_newer_images = self.status.images.pending_since and not self.status.images.error
+            if has_newer_images and not has_elapsed(self.status.state.pending_since, IMAGE_WAIT_S, captured.details.at):
                 return
-            has_newer_images = self._status.images.pending_since and not self._status.images.error
-            if has_newer_images and not has_elapsed(
-                self._status.state.pending_since, IMAGE_WAIT_S, captured.details.at
-            ):
-                return
-        if is_state_due(self._status, captured.details):
+        if is_state_due(self.status, captured.details):
             await self._attempt("state", self._save_state, captured)
             return
-        state, pruning = self._status.state, self._status.pruning
+        state, pruning = self.status.state, self.status.pruning
         interval_s = IDLE_PRUNING_INTERVAL_S if pruning.digest == state.digest else REFRESH_S
         if not state.pending_since and has_elapsed(pruning.as_of, interval_s, now):
             await self._attempt("pruning", self._prune, captured)
@@ -155,7 +146,7 @@ class Uploader:
                 await work(captured)
         except (SwarmError, TimeoutError) as error:
             self._retries.postpone(step, SLOW_RETRY_MAX_S if step == "pruning" else RETRY_MAX_S)
-            await self.update(**{str(step): record_failure(getattr(self._status, step), error, captured.details.at)})
+            await self.update(**{str(step): record_failure(getattr(self.status, step), error, captured.details.at)})
         else:
             self._retries.reset(step)
 
@@ -167,7 +158,7 @@ class Uploader:
             while not task.done():
                 with suppress(SwarmError):  # A failed write of the status must not cancel the request.
                     captured = await self._record_changes()
-                    if captured is not None and is_state_due(self._status, captured.details):
+                    if is_state_due(self.status, captured.details):
                         await self._attempt("state", self._save_state, captured)
                 await owner.wait(RECHECK_S)
             return task.result()
@@ -188,11 +179,11 @@ class Uploader:
         await self.update(images=saved, missing_images=missing[:MISSING_IMAGES_MAX])
 
     async def _save_state(self, captured: CapturedState) -> None:
-        details, status = captured.details, self._status
+        details, status = captured.details, self.status
         parts = await asyncio.to_thread(captured.build_parts)
         is_first = await state_store.save_state(self._context, self._destination, parts, details, self._key)
         if is_first and status.state.as_of:  # The next poll can no longer see that the destination was emptied.
-            await self.set_status(record_lost_state(self._status))
+            await self.set_status(record_lost_state(self.status))
         if is_first or status.state.error or not status.state.as_of:
             predecessors = [each.cluster_id for each in self._settings.predecessors]
             await state_store.register_cluster(
@@ -203,12 +194,12 @@ class Uploader:
         await self.update(state=UploadStatus(as_of=details.at, digest=self._digest[1]), unavailable=details.unavailable)
 
     async def _prune(self, captured: CapturedState) -> None:
-        if self._status.pruning.error:  # An admin may have removed a damaged repository since.
+        if self.status.pruning.error:  # An admin may have removed a damaged repository since.
             await self._save_state(captured)  # This comes first, because the next step can save a newer state.
             await self._save_images(captured)
         request = Prune(to=self._destination.to, images=captured.details.images)
         await self._run_slow_request(request)
-        await self.update(pruning=UploadStatus(as_of=captured.details.at, digest=self._status.state.digest))
+        await self.update(pruning=UploadStatus(as_of=captured.details.at, digest=self.status.state.digest))
 
 
 def record_failure(last: UploadStatus, error: Exception, now: float) -> UploadStatus:
