@@ -128,8 +128,8 @@ async def save_state(
 
 async def register_cluster(
     context: Context, destination: ClusterDestination, cluster_id: str, predecessors: Sequence[str], key: str
-) -> str:
-    """Add a cluster to the catalog unless it is there. Return the ID of a cluster that was recovered from it, if any."""
+) -> None:
+    """Add a cluster to the catalog unless it is there."""
     entries, _ = await _read_catalog(context, destination, key)
     if cluster_id not in entries:
         states, _ = await _list_states(context, destination, cluster_id, key)
@@ -137,7 +137,6 @@ async def register_cluster(
             raise DataLoss("the cluster's state is missing from the destination")
         entry = CatalogEntry(cluster_id=cluster_id, started_at=states[0].at, predecessors=tuple(predecessors))
         await run_request(context, destination, store.AddToCatalog(to=destination.to, record=sign_record(entry, key)))
-    return next((each.cluster_id for each in reversed(entries.values()) if cluster_id in each.predecessors), "")
 
 
 async def list_clusters(context: Context, destination: ClusterDestination) -> list[SavedCluster]:
