@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hmac
 from enum import StrEnum
-from typing import Final
+from typing import ClassVar, Final, Protocol
 
 import msgspec
 
@@ -51,7 +51,14 @@ class Mode(StrEnum):
     """Backups were enabled in the cluster whose file ``backup restore`` read. They stay off until a user enables them."""
 
 
+class Record(Protocol):
+    """The payload of a resource of ``RECOVERY_KIND``."""
+
+    NAME: ClassVar[str]
+
+
 class Settings(ClusterLocation, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = SETTINGS_NAME
     mode: Mode
     key_id: str
     """Identifies the master key. See ``derive_key_id``."""
@@ -95,6 +102,8 @@ class Loss(Value, frozen=True, kw_only=True):
 class Status(Value, frozen=True, kw_only=True):
     """The outcome of the leader's uploads. Only the leader writes it."""
 
+    NAME: ClassVar[str] = STATUS_NAME
+
     location: str = ""
     """The ``Settings.format_location`` that this describes. The status of another location doesn't count."""
     enabled_at: float = 0.0
@@ -119,17 +128,14 @@ class Status(Value, frozen=True, kw_only=True):
     """The ID of another cluster that was recovered from this one's backups."""
 
 
-_NAMES: Final = {Settings: SETTINGS_NAME, Status: STATUS_NAME}
-
-
-def encode_record(record: Settings | Status) -> ResourceSpec:
-    annotations = Annotations(name=_NAMES[type(record)])
+def encode_record(record: Record) -> ResourceSpec:
+    annotations = Annotations(name=record.NAME)
     return ResourceSpec(annotations=annotations, kind=RECOVERY_KIND, payload=msgspec.json.encode(record))
 
 
-def decode_record[RecordT: (Settings, Status)](obj: Object | None, kind: type[RecordT]) -> RecordT | None:
+def decode_record[RecordT: Record](obj: Object | None, kind: type[RecordT]) -> RecordT | None:
     """Return the record that an object stores, or None if it is another object or can't be decoded."""
-    if not isinstance(obj, Resource) or (obj.spec.kind, obj.name) != (RECOVERY_KIND, _NAMES[kind]):
+    if not isinstance(obj, Resource) or (obj.spec.kind, obj.name) != (RECOVERY_KIND, kind.NAME):
         return None
     return decode_json_or_none(obj.spec.payload, kind)
 

@@ -8,9 +8,9 @@ from typing import Final
 from swarmbus.dispatcher.core.base.rules_part import RulesPart
 from swarmbus.dispatcher.core.base.stack_history import RecordedImages
 from swarmbus.features.recovery.core.access import adapt_access_secret
-from swarmbus.features.recovery.core.progress import PROGRESS_NAME, decode_progress
+from swarmbus.features.recovery.core.progress import PROGRESS_NAME, Progress
 from swarmbus.features.recovery.core.settings import find_resource, find_settings, read_master_key
-from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode
+from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode, decode_record
 from swarmbus.features.volume_backups.core.cluster_location import DATA_KEY_SECRET
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import Resource, Secret
@@ -36,15 +36,14 @@ def _find_credentials(view: StoreView) -> dict[str, str]:
     if (settings := find_settings(view)) is None:
         return {}
     is_reading = settings.mode in {Mode.RECOVERING, Mode.REHEARSAL}
-    resource = find_resource(view, PROGRESS_NAME) if is_reading else None
-    progress = None if resource is None else decode_progress(resource)
+    progress = decode_record(find_resource(view, PROGRESS_NAME), Progress) if is_reading else None
     names = (*settings.secrets.values(), *(progress.system_secrets if progress else ()))
     return {name.lower(): "holds credentials for backups" for name in names}
 
 
 def _list_held_images(resource: Resource) -> Iterator[RecordedImages]:
     """Keep nodes from freeing the images that a recovery restores before their services."""
-    if (progress := decode_progress(resource)) is not None and progress.held_images:
+    if (progress := decode_record(resource, Progress)) is not None and progress.held_images:
         images = tuple(("", each) for each in progress.held_images)
         yield RecordedImages(is_active=True, has_worked=False, started_at=0.0, images=images, is_rolled_back=False)
 

@@ -12,8 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.recovery.core.progress import Progress, RecoveryRequest, check_same_recovery, encode_progress
+from swarmbus.features.recovery.core.progress import Progress, RecoveryRequest, check_same_recovery
 from swarmbus.features.recovery.kit_file import Kit, format_kit
+from swarmbus.features.recovery.records import encode_record
 from swarmbus.features.recovery.rules import PART
 from swarmbus.features.recovery.workflows.recover_checks import find_certificate_problem, request_site, verify_services
 from swarmbus.features.volume_backups.core.cluster_location import Predecessor
@@ -71,7 +72,7 @@ def test_recovery_continues_only_with_same_data() -> None:
 
 
 def test_recovery_retains_images_before_their_services_exist() -> None:
-    resource = Resource(id=ResourceId("r"), spec=encode_progress(replace(PROGRESS, held_images=("shop",))))
+    resource = Resource(id=ResourceId("r"), spec=encode_record(replace(PROGRESS, held_images=("shop",))))
     assert [image for x in PART.list_recorded_images(resource) if x.is_active for _, image in x.images] == ["shop"]
 
 

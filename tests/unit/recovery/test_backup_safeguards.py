@@ -11,8 +11,8 @@ from swarmbus.dispatcher.core.control.secrets_configs import remove_secret_or_co
 from swarmbus.dispatcher.core.versions.secret_rotation import SECRETS
 from swarmbus.features.recovery.core import settings
 from swarmbus.features.recovery.core.cluster_policies import list_plain_volumes
-from swarmbus.features.recovery.core.progress import Progress, RecoveryRequest, encode_progress, list_system_secrets
-from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode
+from swarmbus.features.recovery.core.progress import Progress, RecoveryRequest, list_system_secrets
+from swarmbus.features.recovery.records import MASTER_KEY_SECRET, Mode, encode_record
 from swarmbus.features.recovery.workflows import settings as stored_settings
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows import stack_jobs
@@ -55,7 +55,7 @@ def test_rehearsal_protects_credentials_of_omitted_job() -> None:
     secret = build_secret_reference(cluster.state.secrets["s3-id"], "KEY")
     names = list_system_secrets([Service(id="job", spec=with_secrets(a_backup_job("s3://own/b"), (secret,)))])
     progress = Progress(request=RecoveryRequest(), predecessors=(), state_at=0.0, system_secrets=names)
-    cluster.write(create(Resource(id="progress", spec=encode_progress(progress))))
+    cluster.write(create(Resource(id="progress", spec=encode_record(progress))))
     with pytest.raises(PermissionDenied, match="credentials for backups"):
         mount_credential_as_operator(cluster)
 

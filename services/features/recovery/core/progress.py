@@ -7,19 +7,14 @@ continues from it. It exists from just before the first restored object, and con
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final
+from typing import ClassVar, Final
 
-import msgspec
-
-from swarmbus.features.recovery.records import RECOVERY_KIND, Settings, decode_record
+from swarmbus.features.recovery.records import Settings, decode_record
 from swarmbus.features.volume_backups.core.cluster_location import Predecessor
 from swarmbus.features.volume_backups.core.data_items import DataItem
 from swarmbus.kit.errors import FailedPrecondition
-from swarmbus.kit.model.extensions import ResourceSpec
 from swarmbus.kit.model.ids import NodeId, ServiceId
-from swarmbus.kit.model.objects import Object, Resource, Service
-from swarmbus.kit.model.specs import Annotations
-from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
+from swarmbus.kit.model.objects import Object, Service
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 
@@ -101,6 +96,7 @@ class Verification(Value, frozen=True, kw_only=True):
 
 
 class Progress(Value, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = PROGRESS_NAME
     request: RecoveryRequest
     predecessors: tuple[Predecessor, ...]
     """The selected cluster, and then its own predecessors."""
@@ -157,17 +153,6 @@ def list_system_secrets(saved: Iterable[Object]) -> tuple[str, ...]:
         elif (settings := decode_record(obj, Settings)) is not None:
             names.update(settings.secrets.values())
     return tuple(sorted(names))
-
-
-def encode_progress(progress: Progress) -> ResourceSpec:
-    payload = msgspec.json.encode(progress)
-    return ResourceSpec(annotations=Annotations(name=PROGRESS_NAME), kind=RECOVERY_KIND, payload=payload)
-
-
-def decode_progress(resource: Resource) -> Progress | None:
-    if (resource.spec.kind, resource.name) != (RECOVERY_KIND, PROGRESS_NAME):
-        return None
-    return decode_json_or_none(resource.spec.payload, Progress)
 
 
 def check_same_recovery(progress: Progress, request: RecoveryRequest) -> None:

@@ -25,21 +25,25 @@ from swarmbus.features.recovery.core.cluster_policies import collect_overrides
 from swarmbus.features.recovery.core.plan import RecoveryPlan, plan_recovery
 from swarmbus.features.recovery.core.plan_placement import assign_nodes, list_usable_nodes
 from swarmbus.features.recovery.core.progress import (
-    PROGRESS_NAME,
     DataResult,
     ItemProgress,
     Progress,
     RecoveryRequest,
     Remark,
     check_same_recovery,
-    decode_progress,
-    encode_progress,
     list_system_secrets,
 )
 from swarmbus.features.recovery.core.status import list_unrestored
 from swarmbus.features.recovery.records import Mode, Settings, decode_record, is_recovery_object
 from swarmbus.features.recovery.workflows.recover_checks import verify_services
-from swarmbus.features.recovery.workflows.settings import activate, fetch_credentials, fetch_settings, write_settings
+from swarmbus.features.recovery.workflows.settings import (
+    activate,
+    fetch_credentials,
+    fetch_record,
+    fetch_settings,
+    write_record,
+    write_settings,
+)
 from swarmbus.features.recovery.workflows.state_store import (
     CredentialsRejected,
     DestinationUnreachable,
@@ -55,7 +59,7 @@ from swarmbus.features.volume_backups.core.cluster_location import SETTINGS_NAME
 from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot, DataItem, RecoverySource
 from swarmbus.features.volume_backups.task_messages import reports_no_fallback
 from swarmbus.features.volume_backups.workflows.cluster_copies import get_destination
-from swarmbus.kit.errors import AlreadyExists, DataLoss, FailedPrecondition, NotFound, SwarmError, get_hints
+from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound, SwarmError, get_hints
 from swarmbus.kit.messages.host_usage import NodeUsage
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import Cluster, Object, Secret, Service
@@ -103,10 +107,7 @@ class Checkpoint(Value, frozen=True, kw_only=True):
 
 
 async def fetch_progress(context: Context) -> Progress | None:
-    try:
-        return decode_progress(await context.client.resources.get(PROGRESS_NAME))
-    except NotFound:
-        return None
+    return await fetch_record(context, Progress)
 
 
 async def check_new_cluster(context: Context) -> None:
@@ -178,11 +179,7 @@ class _Recovery:
             self._checkpoint = replace(self._checkpoint, saves=self._checkpoint.saves + 1)
             await self._journal.save(self._journal.step, self._checkpoint, forward_only=True)
             self._progress = change(self._progress)
-            spec = encode_progress(self._progress)
-            try:
-                await self._client.resources.create(spec)
-            except AlreadyExists:
-                await self._client.resources.update(PROGRESS_NAME, lambda _: spec)
+            await write_record(self._context, self._progress)
 
     # -- selection
 

@@ -15,6 +15,7 @@ from swarmbus.features.recovery.records import (
     MASTER_KEY_SECRET,
     RECOVERY_KIND_SPEC,
     Mode,
+    Record,
     Settings,
     decode_record,
     derive_data_key,
@@ -24,7 +25,6 @@ from swarmbus.features.recovery.records import (
 from swarmbus.features.volume_backups.core.cluster_location import (
     ACCESS_SECRET,
     DATA_KEY_SECRET,
-    SETTINGS_NAME,
     Predecessor,
 )
 from swarmbus.features.volume_backups.policies import JobOverrides
@@ -36,21 +36,29 @@ from swarmbus.kit.model.text import decode_bytes
 from swarmbus.operations.context import Context, fetch_cluster_time
 
 
-async def fetch_settings(context: Context) -> Settings | None:
+async def fetch_record[RecordT: Record](context: Context, kind: type[RecordT]) -> RecordT | None:
     try:
-        return decode_record(await context.client.resources.get(SETTINGS_NAME), Settings)
+        return decode_record(await context.client.resources.get(kind.NAME), kind)
     except NotFound:
         return None
 
 
-async def write_settings(context: Context, settings: Settings) -> None:
-    client, spec = context.client, encode_record(settings)
-    with suppress(AlreadyExists):
-        await client.extensions.create(RECOVERY_KIND_SPEC)
+async def fetch_settings(context: Context) -> Settings | None:
+    return await fetch_record(context, Settings)
+
+
+async def write_record(context: Context, record: Record) -> None:
+    resources, spec = context.client.resources, encode_record(record)
     try:
-        await client.resources.create(spec)
+        await resources.create(spec)
     except AlreadyExists:
-        await client.resources.update(SETTINGS_NAME, lambda _: spec)
+        await resources.update(record.NAME, lambda _: spec)
+
+
+async def write_settings(context: Context, settings: Settings) -> None:
+    with suppress(AlreadyExists):
+        await context.client.extensions.create(RECOVERY_KIND_SPEC)
+    await write_record(context, settings)
 
 
 async def fetch_master_key(context: Context) -> str:
