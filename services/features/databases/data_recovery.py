@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Final
 
@@ -38,6 +37,7 @@ from swarmbus.kit.model.status.remedy import Remedy, suggest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.runtime.tasks import finish_all
 from swarmbus.operations.context import Context
 
 DATABASE_KIND: Final = "database"
@@ -73,14 +73,9 @@ async def list_database_items(
     wanted = [each for each in saved if not await recovery.has_other_data(context, each.database)]
     if not wanted:
         return []
-    others, items = [each.database for each in saved], []
+    others = [each.database for each in saved]
     async with open_listings(context, sources, "databases") as reader:
-        searches = (_build_item(_Search(reader, each, sources, at), others) for each in wanted)
-        for result in await asyncio.gather(*searches, return_exceptions=True):
-            if isinstance(result, BaseException):
-                raise result
-            items.append(result)
-    return items
+        return await finish_all(_build_item(_Search(reader, each, sources, at), others) for each in wanted)
 
 
 async def _build_item(search: _Search, others: Sequence[Database]) -> DataItem:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine, Iterable
 from typing import Any, Self
 
 from swarmbus.kit.errors import Internal, SwarmError
@@ -21,6 +21,16 @@ def contain_bug(error: Exception, noun: str, name: str) -> SwarmError:
         return error
     Log(f"{noun}s").crash("stored work crashed", error, record=name)
     return Internal(f"the {noun} crashed: see the leader's log")
+
+
+async def finish_all[ResultT](steps: Iterable[Awaitable[ResultT]]) -> list[ResultT]:
+    """Run steps concurrently. The first error is raised only after all have finished, so none outlives its caller."""
+    results = []
+    for outcome in await asyncio.gather(*steps, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        results.append(outcome)
+    return results
 
 
 class TaskOwner:

@@ -13,7 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -72,6 +72,7 @@ from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.kit.runtime.polling import Poll
+from swarmbus.kit.runtime.tasks import finish_all
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.context import Context, fetch_cluster_time
 from swarmbus.operations.stored.kinds import Journal, OperationKind
@@ -224,7 +225,7 @@ class _Recovery:
         except DataLoss:  # Its data can't be found, and can be as new as its next state would have been.
             return replace(cluster, data_at=cluster.written_at + INACTIVE_S)
         source = RecoverySource(destination=await get_destination(self._context, self._settings, cluster.id))
-        listings = await _finish_all(
+        listings = await finish_all(
             list_items(self._context, objects, [source], None) for list_items in _LIST_ITEMS.values()
         )
         times = [each.meta.created_at for each in objects if isinstance(each, Cluster)]
@@ -262,7 +263,7 @@ class _Recovery:
         context, at, sources = self._context, self._request.at, await self._list_sources()
         if is_first:  # The lost hosts' clocks may have been ahead of this one.
             sources[0] = replace(sources[0], until=None)
-        listings = await _finish_all(
+        listings = await finish_all(
             list_items(context, self._objects, sources, at) for list_items in _LIST_ITEMS.values()
         )
         return [*each for each in listings]
@@ -335,7 +336,7 @@ class _Recovery:
             await self._start_step("restoring the data")
             slots = asyncio.Semaphore(CONCURRENT_ITEMS_MAX)
             pending.sort(key=lambda each: -each.item.required_bytes)
-            await _finish_all(self._restore_item(each, plan.objects, slots) for each in pending)
+            await finish_all(self._restore_item(each, plan.objects, slots) for each in pending)
         plan = await self._plan()
         await self._restore_services(plan)
         await self._record_unrestored(plan)
@@ -462,16 +463,6 @@ def _find_last_successor(cluster: SavedCluster, clusters: Sequence[SavedCluster]
     """Return the cluster that has the current users of another one, which can be that cluster itself."""
     successors = (each for each in clusters if cluster.id in each.predecessors and each.states)
     return max(successors, key=lambda each: each.written_at, default=cluster)
-
-
-async def _finish_all[ResultT](steps: Iterable[Awaitable[ResultT]]) -> list[ResultT]:
-    """Run steps concurrently. The first error is raised only after all have finished, so none outlives its attempt."""
-    results = []
-    for outcome in await asyncio.gather(*steps, return_exceptions=True):
-        if isinstance(outcome, BaseException):
-            raise outcome
-        results.append(outcome)
-    return results
 
 
 async def _run(context: Context, request: RecoveryRequest, journal: Journal[Checkpoint]) -> None:

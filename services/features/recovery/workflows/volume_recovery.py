@@ -5,7 +5,6 @@ Invariant: a recovery never replaces data that the new cluster has, and never re
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Sequence
 
 import msgspec
@@ -47,6 +46,7 @@ from swarmbus.kit.model.storage.local_volumes import (
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
+from swarmbus.kit.runtime.tasks import finish_all
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
 from swarmbus.operations.system_services import remove_service_if_exists
@@ -72,18 +72,15 @@ async def list_volume_items(
     selection = SnapshotSelector() if at is None else SnapshotSelector(until=at)
     deployed_at = max((each.meta.created_at for each in services), default=0.0)
     async with cluster_copies.open_listings(context, sources) as read:
-        selecting = (
+        results = await finish_all(
             select_item(read, sources, key, pinned.get(key), selection, deployed_at=deployed_at) for key in keys
         )
-        results = await asyncio.gather(*selecting, return_exceptions=True)
     nodes = {each.id for each in await context.client.nodes.list() if each.backed_up_at is None}
     copies = (each.volume for each in await context.client.volumes.list_local())
     present = {get_volume_key(each.held) for each in copies if each.kept and each.node_id in nodes}
     items = []
     templates = [each.spec.task for each in services if each.spec.task.copies is None]
     for key, item in zip(keys, results, strict=True):
-        if isinstance(item, BaseException):
-            raise item
         is_unreadable = item.problem is not None and item.problem.kind is ProblemKind.UNREADABLE
         is_chosen = item.snapshot_id.startswith(sources[0].chosen)
         if key in pinned or is_unreadable or is_chosen or item.as_of > deployed_at:
