@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.parser import UsageError
 from swarmbus.cli.framework.saved_contexts import SavedContexts
+from swarmbus.features.databases.workflows.downloads import parse_restore_time
 from swarmbus.features.recovery.cli.recover_report import print_report
 from swarmbus.features.recovery.core.progress import Progress, RecoveryRequest, check_same_recovery
 from swarmbus.features.recovery.kit_file import KIT_BYTES_MAX, read_kit
@@ -24,7 +25,6 @@ from swarmbus.features.recovery.workflows.settings import (
     store_kit_secrets,
     write_settings,
 )
-from swarmbus.features.volume_backups.core.snapshot_selection import parse_time
 from swarmbus.features.volume_backups.spec.destinations import NodeDestination, parse_destination
 from swarmbus.features.volume_backups.workflows.restic_runtime import ensure_restic_image
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
@@ -143,9 +143,7 @@ def _parse_snapshot_id(text: str) -> str:
 
 
 def _parse_time(text: str, now: float) -> float:
-    if (at := parse_time(text.strip(), now)) is None:
-        hint = "use a time such as '2026-12-21 14:30:05 Europe/Berlin', or an age such as '10 minutes ago' or 3h"
-        raise InvalidArgument.at("--at", "must be a time", text, hint)
+    at = parse_restore_time(text, now)
     if at > now + 1:  # A wrong time zone would otherwise recover the damage that the user wants to avoid.
         hint = f"it is now {format_timestamp(now)}; omit --at to recover the newest backups"
         raise InvalidArgument.at("--at", "must be in the past", text, hint)
