@@ -230,24 +230,19 @@ def _choose_key(known: Settings | None, stored: str, existing: Kit | None, to: s
 
 
 async def _build_settings(context: Context, known: Settings | None, kit: Kit, secrets: dict[str, str]) -> Settings:
-    cluster_id, predecessors = (await context.client.clusters.get()).id, known.predecessors if known else ()
-    if known is not None and known.cluster_id != cluster_id:
-        predecessors = (
-            Predecessor(cluster_id=known.cluster_id, until=await fetch_cluster_time(context)),
-            *predecessors,
-        )
-    return Settings(
+    cluster_id = (await context.client.clusters.get()).id
+    old = known or Settings(mode=Mode.DISABLED, to=kit.to, cluster_id=cluster_id, key_id=kit.key_id)
+    predecessors = old.predecessors
+    if old.cluster_id != cluster_id:
+        predecessors = (Predecessor(cluster_id=old.cluster_id, until=await fetch_cluster_time(context)), *predecessors)
+    return replace(
+        old,
         mode=Mode.ENABLED,
         to=kit.to,
         cluster_id=cluster_id,
-        key_id=kit.key_id,
         secrets=secrets,
-        image=await ensure_restic_image(context, known.image if known else ""),
+        image=await ensure_restic_image(context, old.image),
         predecessors=predecessors,
-        unrestored=known.unrestored if known else {},
-        job_overrides=known.job_overrides if known else {},
-        enabled_at=known.enabled_at if known else 0.0,
-        retries=known.retries if known else 0,
         kit_digest=kit.digest,
     )
 
