@@ -32,7 +32,7 @@ from swarmbus.features.volume_backups.task_messages import format_fallback
 from swarmbus.features.volume_backups.workflows.cluster_copies import SourceReader, check_listing, open_listings
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Config, Object, Service
+from swarmbus.kit.model.objects import Config, Object, Service, select_objects
 from swarmbus.kit.model.status.remedy import Remedy, suggest
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -59,7 +59,7 @@ class _Details(Value, frozen=True, kw_only=True):
 
 
 def _list_saved(objects: Sequence[Object]) -> list[SavedDatabase]:
-    services = [each for each in objects if isinstance(each, Service)]
+    services = select_objects(objects, Service)
     saved = recovery_points.resume_interrupted(stored.list_saved(objects))
     records = [record for _, record in saved]
     policies = list_saved_policies(objects)
@@ -242,7 +242,7 @@ async def recover_database_item(
         )
         copy = (point, download)
     else:
-        await recovery.restore_expiry(context, saved, (each for each in objects if isinstance(each, Config)))
+        await recovery.restore_expiry(context, saved, select_objects(objects, Config))
     try:
         as_of, warnings = await recovery.recover_database(context, saved, copy, node_id, is_rehearsal=is_rehearsal)
     except FailedPrecondition as error:

@@ -4,6 +4,8 @@ Each field has one writer. The dispatcher writes ``Task.desired_state``. ``Task.
 to the state ASSIGNED, and by the agent from the state ACCEPTED on. Only the store sets ``meta``.
 """
 
+from collections.abc import Iterable
+
 from swarmbus.kit.model.cluster_specs import AcmeConfig, ClusterSpec
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.ids import (
@@ -567,6 +569,10 @@ class ManagerPeer(Value, frozen=True, kw_only=True):
     """The address of the manager's remote API, as ``host:port``."""
     certificate: bytes = b""
     """The manager's certificate chain in PEM format, with the leaf followed by any intermediates."""
+
+
+def select_objects[ObjectT: Object](objects: Iterable[Object], kind: type[ObjectT]) -> list[ObjectT]:
+    return [obj for obj in objects if isinstance(obj, kind)]
 
 
 def get_stack_name(item: Service | Secret | Config | Network | Volume | Resource) -> str:

@@ -22,7 +22,7 @@ from swarmbus.features.volume_backups.core.cluster_jobs import ItemCoverage
 from swarmbus.features.volume_backups.core.status import get_backed_up_time, latest_backup_time
 from swarmbus.features.volume_backups.policies import BackupPolicy
 from swarmbus.features.volume_backups.spec.options import build_backup_schedule
-from swarmbus.kit.model.objects import Object, Service
+from swarmbus.kit.model.objects import Object, Service, select_objects
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -36,7 +36,7 @@ def list_claimed_volumes(objects: Sequence[Object], pinned: Iterable[VolumeKey])
     """Yield the volumes that aren't backed up or recovered as plain ones."""
     owned, downloads, mounted = set[str](), set[str](), set[str]()
     databases = {server.id: record.spec for server, record in stored.list_saved(objects)}
-    for service in (obj for obj in objects if isinstance(obj, Service)):
+    for service in select_objects(objects, Service):
         if (database := databases.get(service.id)) is None:
             mounted.update(definitions.list_mounted_volumes(service.spec))
             continue

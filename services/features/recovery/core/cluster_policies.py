@@ -27,7 +27,7 @@ from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
 )
 from swarmbus.features.volume_backups.spec.options import build_backup_schedule
-from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service
+from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service, select_objects
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.specs import (
     ReplicatedJob,
@@ -148,13 +148,13 @@ def list_stored_plain_volumes(view: StoreView) -> dict[VolumeKey, LocalVolume]:
 
 def list_plain_volumes(objects: Sequence[Object]) -> dict[VolumeKey, LocalVolume]:
     """Return the pinned volumes with users' data that belong to no database and don't expire, in order."""
-    services = [obj for obj in objects if isinstance(obj, Service)]
+    services = select_objects(objects, Service)
     system = {find_system_volume(each.spec) for each in services}
-    volumes = (obj for obj in objects if isinstance(obj, LocalVolume))
+    volumes = select_objects(objects, LocalVolume)
     pinned = {get_volume_key(each.held): each for each in volumes if each.kept and not is_system_volume(each, system)}
     excluded = {*list_node_bound_volumes(each.spec) for each in services}
     excluded.update(list_claimed_volumes(objects, pinned))
-    excluded.update(iter_expiring_volumes(services, pinned, (obj for obj in objects if isinstance(obj, Config))))
+    excluded.update(iter_expiring_volumes(services, pinned, select_objects(objects, Config)))
     return {key: pinned[key] for key in sorted(pinned.keys() - excluded)}
 
 

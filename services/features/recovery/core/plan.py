@@ -61,6 +61,7 @@ from swarmbus.kit.model.objects import (
     Service,
     Task,
     Volume,
+    select_objects,
 )
 from swarmbus.kit.model.ownership import get_owner_id
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, with_all_paused, with_original_data
@@ -181,27 +182,33 @@ class _Planner:
         self._names = {(type(each), name): each for each in current if (name := get_unique_name(each))}
         self._pins = _list_pins(current)
         self._files: dict[str, Secret | Config] = {each.id: each for each in saved if isinstance(each, Secret | Config)}
-        self._expiries = {each.id: end for each in _select(saved, Config) if (end := parse_expiry_record(each))}
+        self._expiries = {each.id: end for each in select_objects(saved, Config) if (end := parse_expiry_record(each))}
         self._saved_pins = _list_pins(saved)
-        self._released = {x.id for x in _select(current, Service) if HELD not in x.spec.task.placement.constraints}
+        self._released = {
+            x.id for x in select_objects(current, Service) if HELD not in x.spec.task.placement.constraints
+        }
         """The stored services that no hold stops, possibly because the user has removed it."""
-        self._lost = _select(saved, Node)
-        self._nodes, self._notes = inherit_labels(_select(saved, Service), self._lost, list_usable_nodes(current))
-        self._tasks = group_values((task.service_id, task) for task in _select(saved, Task))
+        self._lost = select_objects(saved, Node)
+        self._nodes, self._notes = inherit_labels(
+            select_objects(saved, Service), self._lost, list_usable_nodes(current)
+        )
+        self._tasks = group_values((task.service_id, task) for task in select_objects(saved, Task))
         self._records = group_values(
             (STARTED_VERSIONS.get_key(record) or OPERATOR_VOLUMES.get_key(record), record)
-            for record in _select(saved, Resource)
+            for record in select_objects(saved, Resource)
         )
-        owners = (record for record in _select(saved, Resource) if RECORDS.get_key(record) or POLICIES.get_key(record))
+        owners = (
+            record for record in select_objects(saved, Resource) if RECORDS.get_key(record) or POLICIES.get_key(record)
+        )
         self._owners: dict[str, Resource] = {record.id: record for record in owners}
-        self._saved_stores = list(filter(_is_image_store, _select(saved, Service)))
-        self._own_stores = list(filter(_is_image_store, _select(current, Service)))
+        self._saved_stores = list(filter(_is_image_store, select_objects(saved, Service)))
+        self._own_stores = list(filter(_is_image_store, select_objects(current, Service)))
         self._rejected: list[str] = []
         self._idle: set[ServiceId] = set()
         """The services that won't run, although their spec has replicas."""
 
     def build_plan(self, newest: Sequence[Object], now: float) -> RecoveryPlan:
-        [cluster] = map(mark_recovered, _select(self._saved, Cluster))
+        [cluster] = map(mark_recovered, select_objects(self._saved, Cluster))
         if self._is_rehearsal:
             cluster = replace(cluster, spec=with_all_paused(cluster.spec))
             for activity in Activity:
@@ -211,9 +218,9 @@ class _Planner:
                     else f"{activity} are paused in a rehearsal",
                     suggest("to resume them, run ", format_resume_command(activity)),
                 )
-            for volume in _select(self._saved, Volume):
+            for volume in select_objects(self._saved, Volume):
                 self._note(f"cluster volume {volume.name} has the original data, which remains if you remove it here")
-        if latest := [each for each in (*_select(newest, Cluster), cluster) if each.spec.auto_lock_managers]:
+        if latest := [each for each in (*select_objects(newest, Cluster), cluster) if each.spec.auto_lock_managers]:
             # The user has the newest key, even in the recovery of an earlier time.
             cluster = replace(
                 cluster, spec=replace(cluster.spec, auto_lock_managers=True), unlock_key=latest[0].unlock_key
@@ -223,7 +230,7 @@ class _Planner:
                 suggest("make sure that you have the key that ", swarmctl("cluster unlock-key"), " prints"),
             )
         originals = {
-            each.id: self._settle(each, now) for each in _select(self._saved, Service) if self._is_wanted(each)
+            each.id: self._settle(each, now) for each in select_objects(self._saved, Service) if self._is_wanted(each)
         }
         services = self._hold_services([self._adapt(self._relink(each)) for each in originals.values()])
         services, notes = fit_reservations(services, self._nodes, cluster.spec.scheduling)
@@ -244,7 +251,9 @@ class _Planner:
         self._notes += (Note(text=f"stack {each.stack} has expired, and is removed") for each in expired)
         self._find_waiting_dependents(own, records)
         first = [*self._iter_foundation(cluster), *(group for each, group in groups if _is_image_store(each))]
-        users = [each for each in _select(newest, Extension) if each.name == USER_KIND and not self._is_saved(each)]
+        users = [
+            each for each in select_objects(newest, Extension) if each.name == USER_KIND and not self._is_saved(each)
+        ]
         pinned = {each.node_id for each in self._pins.values()}
         return RecoveryPlan(
             foundation=tuple(split_into_batches(first)),
@@ -259,7 +268,7 @@ class _Planner:
             rejected=tuple(self._rejected),
             obsolete_nodes=tuple(
                 each.id
-                for each in _select(self._current, Node)
+                for each in select_objects(self._current, Node)
                 if each.backed_up_at is not None and each.id not in pinned
             ),
             notes=tuple(dict.fromkeys(self._notes)),
@@ -269,7 +278,7 @@ class _Planner:
         self._notes.append(Note(text=text, remedy=remedy, is_failure=is_failure))
 
     def _is_saved(self, extension: Extension) -> bool:
-        return any(each.name == extension.name for each in _select(self._saved, Extension))
+        return any(each.name == extension.name for each in select_objects(self._saved, Extension))
 
     def _find_namesake(self, obj: Object) -> Object | None:
         """Return the other object of this cluster that has a saved object's name. An image store is renamed instead."""
@@ -304,7 +313,7 @@ class _Planner:
     def _iter_foundation(self, cluster: Cluster) -> Iterator[_Group]:
         yield (cluster,)  # A rehearsal's pauses must precede the alerts.
         yield from ((each,) for each in self._nodes)
-        taken = {each.name.lower() for each in _select(self._saved, Service) if not _is_image_store(each)}
+        taken = {each.name.lower() for each in select_objects(self._saved, Service) if not _is_image_store(each)}
         for store in self._own_stores:
             spec = self._inherit_ports(store)
             if store.name.lower() in taken:
@@ -440,7 +449,7 @@ class _Planner:
 
     def _iter_storable(self, services: Sequence[Service]) -> Iterator[Service]:
         """Yield the services that the store accepts. A rejected service would fail its whole batch."""
-        ports, holders = PortIndex(), {each.id: each for each in _select(self._current, Service)}
+        ports, holders = PortIndex(), {each.id: each for each in select_objects(self._current, Service)}
         for each in holders.values():
             ports.add(each)
         for service in services:
@@ -490,8 +499,8 @@ class _Planner:
 
     def _iter_lost_volumes(self, services: Sequence[Service]) -> Iterator[_Group]:
         """Yield the pins of the volumes that services mount and that aren't restored, each with its lost node."""
-        members = {each.id for each in _select(self._current, Node) if each.backed_up_at is None}
-        stored = {each.id: each for each in _select(self._current, Service)}
+        members = {each.id for each in select_objects(self._current, Node) if each.backed_up_at is None}
+        stored = {each.id: each for each in select_objects(self._current, Service)}
         services = [stored.get(each.id, each) for each in services]  # A user may have given one another volume.
         for key, volume in self._saved_pins.items():
             pin = self._pins.get(key)
@@ -500,7 +509,7 @@ class _Planner:
             users = [each for each in services if not each.spec.task.copies and can_mount_volume(each.spec.task, key)]
             if pin is None and not any(map(self._is_missing, users)):
                 continue  # No service needs the volume, or the user has discarded it since.
-            if key in iter_expiring_volumes(services, {key: volume}, _select(self._saved, Config)):
+            if key in iter_expiring_volumes(services, {key: volume}, select_objects(self._saved, Config)):
                 self._note(f"volume {key.name} starts empty, because previews are not backed up")
                 continue
             for user in (each for each in users if any(key in keys for keys in iter_slot_volumes(each))):
@@ -523,12 +532,8 @@ class _Planner:
                         waiting.append(service)
 
 
-def _select[ObjectT: Object](objects: Iterable[Object], kind: type[ObjectT]) -> list[ObjectT]:
-    return [each for each in objects if isinstance(each, kind)]
-
-
 def _list_pins(objects: Iterable[Object]) -> dict[VolumeKey, LocalVolume]:
-    return {get_volume_key(each.held): each for each in _select(objects, LocalVolume) if each.kept}
+    return {get_volume_key(each.held): each for each in select_objects(objects, LocalVolume) if each.kept}
 
 
 def _build_unlocated_pin(key: VolumeKey, now: float) -> LocalVolume:

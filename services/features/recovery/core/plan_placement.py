@@ -18,7 +18,7 @@ from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import get_effective_ports
 from swarmbus.kit.model.networking.sites import RELAY_LABEL, SITE_LABEL
-from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service
+from swarmbus.kit.model.objects import LocalVolume, Node, Object, Service, select_objects
 from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import Replicated, ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import Availability
@@ -85,7 +85,7 @@ def assign_nodes(
     Raises FailedPrecondition if the nodes lack a driver, an architecture, or disk space. The space of a node without
     ``usage`` isn't checked.
     """
-    lost = [each for each in saved if isinstance(each, Node)]
+    lost = select_objects(saved, Node)
     services = [each for each in saved if isinstance(each, Service) and not is_system_service(each.spec)]
     running = [each for each in services if not is_turned_off(each.spec) and could_run(each, lost)]
     nodes, _ = inherit_labels(services, lost, list_usable_nodes(nodes))

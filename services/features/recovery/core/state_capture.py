@@ -34,6 +34,7 @@ from swarmbus.kit.model.objects import (
     SpecVersion,
     Task,
     Volume,
+    select_objects,
 )
 from swarmbus.kit.model.security.users import decode_user, is_user_resource
 from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob, is_job
@@ -78,7 +79,7 @@ class CapturedState(Struct, frozen=True, kw_only=True):
     def compute_digest(self, master_key: str) -> str:
         """Return a digest of the fields that a recovery needs. Without the key, it doesn't help to guess a secret."""
         objects = [*group for group in self.groups]
-        services = (each for each in objects if isinstance(each, Service))
+        services = select_objects(objects, Service)
         recurring = {each.id for each in services if _is_scheduled(each) or is_recovery_object(each)}
         digest = hmac.new(master_key.encode(), b"swarmbus state digest\0", "sha256")
         for each in objects:

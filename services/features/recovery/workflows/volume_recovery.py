@@ -30,7 +30,7 @@ from swarmbus.kit.errors import DataLoss, FailedPrecondition
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import LocalVolume, Object, Service
+from swarmbus.kit.model.objects import LocalVolume, Object, Service, select_objects
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.status.volume_availability import find_available_copy, get_volume_node_name
@@ -62,8 +62,8 @@ async def list_volume_items(
     context: Context, objects: Sequence[Object], sources: Sequence[RecoverySource], at: float | None
 ) -> list[DataItem]:
     """Return an item for each plain volume of a saved state."""
-    services = [each for each in objects if isinstance(each, Service)]
-    volumes = [each for each in objects if isinstance(each, LocalVolume)]
+    services = select_objects(objects, Service)
+    volumes = select_objects(objects, LocalVolume)
     pinned = list_plain_volumes(objects)
     # A volume can be pinned and uploaded after the last state that has its service, which would then start empty.
     unrecorded = set(_iter_mounted_volumes(services)) - {get_volume_key(each.held) for each in volumes if each.kept}

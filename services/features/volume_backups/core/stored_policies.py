@@ -24,7 +24,7 @@ from swarmbus.features.volume_backups.system_tasks import list_backup_jobs
 from swarmbus.kit.errors import Conflict
 from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceRequest
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.objects import Object, Resource, Service
+from swarmbus.kit.model.objects import Object, Resource, Service, select_objects
 from swarmbus.kit.model.ownership import OWNER_LABEL
 from swarmbus.kit.model.spec_edits import add_labels, replace_labels, replace_task
 from swarmbus.kit.model.specs import ServiceSpec
@@ -48,7 +48,7 @@ def list_policies(view: StoreView) -> tuple[StoredPolicy, ...]:
 def list_saved_policies(objects: Collection[Object]) -> list[StoredPolicy]:
     """Like ``list_policies``, for objects outside the store, such as those of a cluster backup."""
     saved = {POLICIES.get_key(obj): POLICIES.decode(obj) for obj in objects if isinstance(obj, Resource)}
-    jobs = list_backup_jobs(obj for obj in objects if isinstance(obj, Service))
+    jobs = list_backup_jobs(select_objects(objects, Service))
     return [StoredPolicy(job=job, policy=saved.get(job.id) or import_policy(job.spec)) for job, _ in jobs]
 
 
