@@ -69,7 +69,7 @@ from swarmbus.kit.model.restored_services import restores_previous_spec
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.users import KIND as USER_KIND
 from swarmbus.kit.model.security.users import is_user_resource
-from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import Mount, ServiceSpec, is_job
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
@@ -378,7 +378,7 @@ class _Planner:
             container = spec.task.container
             secrets = tuple(replace(each, secret_id=SecretId(resolve(each.secret_id))) for each in container.secrets)
             configs = tuple(replace(each, config_id=ConfigId(resolve(each.config_id))) for each in container.configs)
-            return self._moves.apply(replace_task(spec, container=replace(container, secrets=secrets, configs=configs)))
+            return self._moves.apply(replace_container(spec, secrets=secrets, configs=configs))
 
         return change_specs(service, relink)
 
@@ -555,8 +555,5 @@ def _is_data_directory(mount: Mount) -> bool:
 
 def _require_directories(spec: ServiceSpec) -> ServiceSpec:
     """Return a spec whose tasks fail without their host directories, instead of creating empty ones."""
-    container = spec.task.container
-    mounts = tuple(
-        replace(each, create_mountpoint=False) if _is_data_directory(each) else each for each in container.mounts
-    )
-    return replace_task(spec, container=replace(container, mounts=mounts))
+    mounts = (replace(x, create_mountpoint=False) if _is_data_directory(x) else x for x in spec.task.container.mounts)
+    return replace_container(spec, mounts=tuple(mounts))

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
 from swarmbus.dispatcher.core.control.backup import objects_to_back_up, split_into_batches
+from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.sessions.needed_images import NeededImageIndex
 from swarmbus.features.recovery.core.catalog import INACTIVE_S, StateDetails
 from swarmbus.features.recovery.core.store_service import is_store_service
@@ -37,7 +38,7 @@ from swarmbus.kit.model.objects import (
     select_objects,
 )
 from swarmbus.kit.model.security.users import decode_user, is_user_resource
-from swarmbus.kit.model.specs import GlobalJob, ReplicatedJob, is_job
+from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, TaskState
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, parse_registry_host
 from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN
@@ -80,7 +81,7 @@ class CapturedState(Struct, frozen=True, kw_only=True):
         """Return a digest of the fields that a recovery needs. Without the key, it doesn't help to guess a secret."""
         objects = [*group for group in self.groups]
         services = select_objects(objects, Service)
-        recurring = {each.id for each in services if _is_scheduled(each) or is_recovery_object(each)}
+        recurring = {each.id for each in services if get_cron_schedule(each) or is_recovery_object(each)}
         digest = hmac.new(master_key.encode(), b"swarmbus state digest\0", "sha256")
         for each in objects:
             if (fields := _select_lasting_fields(each, recurring)) is not None:
@@ -142,10 +143,6 @@ def _is_own_work(obj: Object) -> bool:
     if isinstance(obj, Resource):
         return obj.spec.kind == RECOVERY_KIND and obj.name != SETTINGS_NAME
     return isinstance(obj, Service) and is_store_service(obj.spec)
-
-
-def _is_scheduled(service: Service) -> bool:
-    return isinstance(mode := service.spec.mode, ReplicatedJob | GlobalJob) and mode.schedule is not None
 
 
 def _select_lasting_fields(obj: Object, recurring: Container[str]) -> object:

@@ -35,6 +35,7 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Object
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.text import get_last_line
@@ -102,9 +103,8 @@ async def probe(context: Context, destination: ClusterDestination) -> tuple[str,
 
     This uses a temporary task. It creates no catalog, so the destination stays open to another key.
     """
-    spec = store.build_store_service(destination)
-    task = replace(spec.task, container=replace(spec.task.container, labels={}))
-    spec = replace(spec, annotations=Annotations(name="list-backups-probe"), task=task)
+    spec = replace_container(store.build_store_service(destination), labels={})
+    spec = replace(spec, annotations=Annotations(name="list-backups-probe"))
     async with open_temporary_task(context, constrain_to_managers(spec), "test the destination") as prober:
         reply = await _run_in_task(context, prober.id, store.Probe(to=destination.to))
     return tuple(sorted({x.cluster_id for x in map(decode_unverified_entry, reply.records.values()) if x is not None}))
