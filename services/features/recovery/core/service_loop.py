@@ -149,7 +149,7 @@ def _iter_wanted_specs(
         yield replace(store, annotations=replace(store.annotations, name=name)), None
     if settings.mode is Mode.ENABLED:
         try:
-            policies = plan_jobs(view, destination)
+            policies = plan_jobs(view, settings, destination)
         except FailedPrecondition:  # The status reports the error.
             yield from ((each, None) for each in existing if is_cluster_job(each))
             return

@@ -74,13 +74,11 @@ def read_destination(view: StoreView, settings: Settings) -> ClusterDestination:
     return settings.build_destination(view.find_secret_by_name)
 
 
-def plan_jobs(view: StoreView, destination: ClusterDestination) -> dict[str, BackupPolicy]:
+def plan_jobs(view: StoreView, settings: Settings, destination: ClusterDestination) -> dict[str, BackupPolicy]:
     """Return the policy of each cluster job. Raises FailedPrecondition after a bug, which would otherwise stop every leader."""
-    settings = find_settings(view)
-    losses = get_status(view, settings).losses if settings else {}
-    lost = {name: each.snapshot_id for name, each in losses.items()}
+    lost = {name: each.snapshot_id for name, each in get_status(view, settings).losses.items()}
     try:
-        return list_wanted_policies(view, destination, settings.job_overrides if settings else {}, lost)
+        return list_wanted_policies(view, destination, settings.job_overrides, lost)
     except Exception as error:  # Viewers read the message, so it has only the type.
         raise FailedPrecondition(f"an internal error ({type(error).__name__}) prevents changes to the jobs") from error
 

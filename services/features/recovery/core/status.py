@@ -134,7 +134,7 @@ def _list_all_coverage(view: StoreView, settings: Settings, now: float) -> list[
         state = replace(state, problem=f"cannot back up the cluster's state: {error}", remedy=remedy)
     else:
         try:
-            plan_jobs(view, destination)
+            plan_jobs(view, settings, destination)
         except FailedPrecondition as error:
             remedy = suggest("report this bug with the output of ", swarmctl("support-bundle"))
             state = replace(state, problem=f"cannot back up new data: {error}", remedy=remedy, is_unreachable=False)
