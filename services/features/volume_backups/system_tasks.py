@@ -8,7 +8,7 @@ from typing import ClassVar, Final, Self
 from msgspec.structs import replace
 
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import SavedVolume, Service
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
 from swarmbus.kit.model.task_declarations import RestoreTask, SystemTask, VolumeTask
@@ -79,6 +79,11 @@ def get_backup(job: ServiceSpec) -> Backup:
     backup = classify_system_task(job)
     assert isinstance(backup, Backup), "the caller found the job by its kind"
     return backup
+
+
+def get_snapshots(job: Service) -> tuple[SavedVolume, ...]:
+    """Return the snapshots that the leader has recorded for a backup job, oldest first."""
+    return job.job_status.saved if job.job_status else ()
 
 
 def is_cluster_job(spec: ServiceSpec) -> bool:

@@ -26,7 +26,7 @@ from swarmbus.features.volume_backups.core.data_items import DamagedSnapshot, Re
 from swarmbus.features.volume_backups.core.listings import INSPECT_REPOSITORY, READ_SNAPSHOT_FILE, ListingFailure
 from swarmbus.features.volume_backups.core.status import latest_backup_time
 from swarmbus.features.volume_backups.spec import destinations
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, BackupStore, get_backup
+from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, BackupStore, get_backup, get_snapshots
 from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot
 from swarmbus.features.volume_backups.workflows import jobs, repositories, restore
 from swarmbus.features.volume_backups.workflows.cluster_copies import (
@@ -140,7 +140,7 @@ async def _list_if_available(context: Context, repository: Repository, name: str
 
 
 def _with_idle_time(copy: RemoteCopy, cluster_job: Service | None) -> RemoteCopy:
-    saved = cluster_job.job_status.saved if cluster_job and cluster_job.job_status else ()
+    saved = get_snapshots(cluster_job) if cluster_job else ()
     return replace(copy, unchanged_until=saved[-1].at) if saved and copy.snapshot_id.startswith(saved[-1].id) else copy
 
 
@@ -322,7 +322,7 @@ async def download_archive(context: Context, database: Database, volume: str, no
     if not is_only_history(newest, copies):
         raise FailedPrecondition(f"the copies in {repository.to} have several branches")
     await remove_download(context, volume)
-    size_bytes = job.job_status.saved[-1].size_bytes if job.job_status and job.job_status.saved else 0
+    size_bytes = saved[-1].size_bytes if (saved := get_snapshots(job)) else 0
     if not (targets := select_download_nodes(node_ids, await context.client.nodes.list_usage(), size_bytes)):
         raise FailedPrecondition(f"no node has enough disk space for the copy in {repository.to}")
     download = Download(repository=repository, snapshot_id=newest.snapshot_id, at=newest.at)

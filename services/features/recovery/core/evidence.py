@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmbus.features.recovery.core.store_service import IMAGES, STATES
 from swarmbus.features.recovery.records import Loss, Status, UploadStatus
 from swarmbus.features.volume_backups.core.status import find_worst_backup_problem
-from swarmbus.features.volume_backups.system_tasks import is_cluster_job, list_backup_jobs
+from swarmbus.features.volume_backups.system_tasks import get_snapshots, is_cluster_job, list_backup_jobs
 from swarmbus.kit.messages.volumes import BACKUP_FAILED, BACKUP_UNREACHABLE
 from swarmbus.kit.model.stored_operations import limit_text
 from swarmbus.kit.state.view import StoreView
@@ -34,10 +34,10 @@ def list_copies(view: StoreView, status: Status) -> dict[str, Copy]:
     uploads = {STATES: status.state, IMAGES: status.images}
     copies = {name: Copy(as_of=upload.as_of) for name, upload in uploads.items() if upload.as_of}
     for job, backup in list_backup_jobs(view.services.values()):
-        if is_cluster_job(job.spec) and job.job_status is not None and job.job_status.saved:
+        if is_cluster_job(job.spec) and (saved := get_snapshots(job)):
             problem = find_worst_backup_problem(view, job)
             has_failed = problem is not None and problem.backup_state in {BACKUP_FAILED, BACKUP_UNREACHABLE}
-            copies[backup.repository] = Copy(snapshot_id=job.job_status.saved[-1].id, has_failed=has_failed)
+            copies[backup.repository] = Copy(snapshot_id=saved[-1].id, has_failed=has_failed)
     return copies
 
 

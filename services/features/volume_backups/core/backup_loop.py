@@ -26,7 +26,7 @@ from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
 from swarmbus.features.volume_backups.core.stored_policies import POLICIES, attach_policy, list_policies, read_policy
 from swarmbus.features.volume_backups.policies import BackupPolicy
 from swarmbus.features.volume_backups.records import RESTORE_TEST_LABEL
-from swarmbus.features.volume_backups.system_tasks import Backup, is_cluster_job, is_same_repository
+from swarmbus.features.volume_backups.system_tasks import Backup, get_snapshots, is_cluster_job, is_same_repository
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Cluster, JobStatus, Service, Task
@@ -123,7 +123,7 @@ def is_for_current_repository(view: StoreView, job: Service, task: Task) -> bool
 
 def is_last_snapshot_lost(job: Service, policy: BackupPolicy) -> bool:
     """Return whether the leader has found a cluster job's newest snapshot missing or damaged."""
-    saved = (job.job_status or JobStatus()).saved
+    saved = get_snapshots(job)
     return bool(saved) and saved[-1].id == policy.run.lost_snapshot
 
 

@@ -14,9 +14,9 @@ from swarmbus.features.volume_backups.core.status import (
     find_worst_backup_problem,
     get_backed_up_time,
 )
-from swarmbus.features.volume_backups.system_tasks import get_backup
+from swarmbus.features.volume_backups.system_tasks import get_backup, get_snapshots
 from swarmbus.kit.messages.volumes import BACKUP_FAILED, BACKUP_INCONSISTENT, BACKUP_UNREACHABLE
-from swarmbus.kit.model.objects import JobStatus, Service
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.remedy import get_remedy, suggest, swarmctl
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -32,7 +32,7 @@ def get_job_coverage(view: StoreView, job: Service | None, kind: str, name: str,
         return ItemCoverage(kind=kind, name=name)
     backup = get_backup(job.spec)
     item = ItemCoverage(kind=kind, name=name, as_of=get_backed_up_time(view, job), repository=backup.repository)
-    if saved := (job.job_status or JobStatus()).saved:
+    if saved := get_snapshots(job):
         item = replace(item, uploaded_at=saved[-1].unchanged_since or saved[-1].at)
     problem = find_worst_backup_problem(view, job)
     if problem is not None and problem.backup_state in {BACKUP_FAILED, BACKUP_INCONSISTENT, BACKUP_UNREACHABLE}:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from swarmbus.features.volume_backups.system_tasks import is_cluster_job
+from swarmbus.features.volume_backups.system_tasks import get_snapshots, is_cluster_job
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
@@ -44,8 +44,8 @@ def choose_backup_job(jobs: Sequence[Service], get_state: Callable[[Service], st
     """
 
     def rank(job: Service) -> tuple[bool, ...]:
-        state, has_snapshots = get_state(job), bool(job.job_status and job.job_status.saved)
-        return state == BACKUP_LOST, not has_snapshots, state in BACKUPS_UNUSABLE, is_cluster_job(job.spec)
+        state = get_state(job)
+        return state == BACKUP_LOST, not get_snapshots(job), state in BACKUPS_UNUSABLE, is_cluster_job(job.spec)
 
     return jobs[0] if len(jobs) == 1 else min(jobs, key=rank)
 

@@ -36,7 +36,13 @@ from swarmbus.features.volume_backups.records import (
     format_consistency_remedy,
     select_job,
 )
-from swarmbus.features.volume_backups.system_tasks import Backup, get_backup, is_cluster_job, list_backup_jobs
+from swarmbus.features.volume_backups.system_tasks import (
+    Backup,
+    get_backup,
+    get_snapshots,
+    is_cluster_job,
+    list_backup_jobs,
+)
 from swarmbus.features.volume_backups.task_messages import (
     EARLIER_INSTANT,
     parse_conflicting_snapshot,
@@ -228,7 +234,7 @@ def _inspect_store(view: StoreView, backup: Backup, ref: str) -> tuple[Outage | 
 
 def latest_backup_time(job: Service) -> float:
     """Return the time of the newest backup, or 0 if there is none."""
-    saved = (job.job_status or JobStatus()).saved
+    saved = get_snapshots(job)
     return saved[-1].at if saved else 0.0
 
 

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 from swarmbus.features.volume_backups.core.branches import TOKEN_LENGTH
 from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, INCONSISTENT
-from swarmbus.features.volume_backups.system_tasks import is_cluster_job
+from swarmbus.features.volume_backups.system_tasks import get_snapshots, is_cluster_job
 from swarmbus.features.volume_backups.workflows import backup, cluster_copies
 from swarmbus.features.volume_backups.workflows.cluster_copies import fetch_cluster_sources
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE
-from swarmbus.kit.model.objects import JobStatus, SavedVolume
+from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.operations.context import Context
 
 
@@ -31,7 +31,7 @@ async def list_backups(context: Context, volume: str, location: str | None) -> S
             context.output.print_to_stderr(f"warning: {problem.what}; {problem.remedy}")
         if not is_cluster_job(job.spec) or len(sources) <= 1:
             is_unusable = problem is not None and problem.backup_state in BACKUPS_UNUSABLE
-            return () if is_unusable else (job.job_status or JobStatus()).saved[::-1]
+            return () if is_unusable else get_snapshots(job)[::-1]
     repositories = cluster_copies.name_repositories(volume, job).values()
     snapshots = await cluster_copies.list_cluster_snapshots(context, sources, repositories)
     if job is None and not snapshots:

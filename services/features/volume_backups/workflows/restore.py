@@ -29,7 +29,13 @@ from swarmbus.features.volume_backups.records import (
     PREFERS_DUMP,
 )
 from swarmbus.features.volume_backups.spec.destinations import parse_destination
-from swarmbus.features.volume_backups.system_tasks import REPLACED_NODE, get_backup, is_cluster_job, list_backup_jobs
+from swarmbus.features.volume_backups.system_tasks import (
+    REPLACED_NODE,
+    get_backup,
+    get_snapshots,
+    is_cluster_job,
+    list_backup_jobs,
+)
 from swarmbus.features.volume_backups.task_messages import parse_fallback, reports_branch_choices, reports_inconsistency
 from swarmbus.features.volume_backups.workflows import cluster_copies, jobs
 from swarmbus.features.volume_backups.workflows.backup import (
@@ -46,7 +52,7 @@ from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArg
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.messages.volumes import BACKUP_INCONSISTENT, BACKUP_LOST, BACKUPS_UNUSABLE, LocalVolumeEntry
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import JobStatus, LocalVolume, SavedVolume, Service
+from swarmbus.kit.model.objects import LocalVolume, SavedVolume, Service
 from swarmbus.kit.model.status.remedy import Remedy, swarmctl
 from swarmbus.kit.model.status.volume_availability import (
     Nodes,
@@ -306,7 +312,7 @@ async def select_backup(context: Context, job: Service, volume: str, at: str | N
             )
         # Only warn and continue, because the repository may be reachable again, or reachable from another node.
         context.output.print_to_stderr(f"warning: {problem.what}")
-    listed = (job.job_status or JobStatus()).saved
+    listed = get_snapshots(job)
     before = job.spec.task.copies.before if job.spec.task.copies else ""
     if problem is not None and problem.backup_state == BACKUP_INCONSISTENT:
         context.output.print_to_stderr(f"warning: {problem.what}")
