@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.recovery.core.store_service import IMAGES, STATES
 from swarmbus.features.recovery.records import Loss, Status, UploadStatus
-from swarmbus.features.volume_backups.core.status import find_worst_backup_problem
+from swarmbus.features.volume_backups.core.status import get_backup_state
 from swarmbus.features.volume_backups.system_tasks import get_snapshots, is_cluster_job, list_backup_jobs
 from swarmbus.kit.messages.volumes import BACKUP_FAILED, BACKUP_UNREACHABLE
 from swarmbus.kit.model.stored_operations import limit_text
@@ -35,8 +35,7 @@ def list_copies(view: StoreView, status: Status) -> dict[str, Copy]:
     copies = {name: Copy(as_of=upload.as_of) for name, upload in uploads.items() if upload.as_of}
     for job, backup in list_backup_jobs(view.services.values()):
         if is_cluster_job(job.spec) and (saved := get_snapshots(job)):
-            problem = find_worst_backup_problem(view, job)
-            has_failed = problem is not None and problem.backup_state in {BACKUP_FAILED, BACKUP_UNREACHABLE}
+            has_failed = get_backup_state(view, job) in {BACKUP_FAILED, BACKUP_UNREACHABLE}
             copies[backup.repository] = Copy(snapshot_id=saved[-1].id, has_failed=has_failed)
     return copies
 

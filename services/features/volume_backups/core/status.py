@@ -10,6 +10,7 @@ node, it also checks the backup store, which is the service that serves backups 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import takewhile
 
 from msgspec.structs import replace
@@ -86,11 +87,13 @@ def backup_jobs_by_volume(view: StoreView) -> dict[VolumeKey, Service]:
     for job, backup in list_backup_jobs(view.services.values()):
         jobs.setdefault(backup.volume, []).append(job)
 
-    def get_state(job: Service) -> str:
-        problem = find_worst_backup_problem(view, job)
-        return "" if problem is None else problem.backup_state
+    return {key: choose_backup_job(each, partial(get_backup_state, view)) for key, each in jobs.items()}
 
-    return {key: choose_backup_job(each, get_state) for key, each in jobs.items()}
+
+def get_backup_state(view: StoreView, job: Service) -> str:
+    """Return the state of a job's most serious problem, or an empty string."""
+    problem = find_worst_backup_problem(view, job)
+    return "" if problem is None else problem.backup_state
 
 
 def add_backup_statuses(view: StoreView, entries: Iterable[LocalVolumeEntry]) -> tuple[LocalVolumeEntry, ...]:
@@ -105,8 +108,7 @@ def add_backup_statuses(view: StoreView, entries: Iterable[LocalVolumeEntry]) ->
 
 
 def _add_backup_status(view: StoreView, entry: LocalVolumeEntry, job: Service) -> LocalVolumeEntry:
-    problem = find_worst_backup_problem(view, job)
-    entry = replace(entry, backup_state="" if problem is None else problem.backup_state)
+    entry = replace(entry, backup_state=get_backup_state(view, job))
     if entry.backup_state in BACKUPS_UNUSABLE:
         return entry
     restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
@@ -324,7 +326,6 @@ def find_recovery(view: StoreView, key: VolumeKey) -> Recovery | None:
     job = backup_jobs_by_volume(view).get(key)
     if job is None:
         return None
-    problem = find_worst_backup_problem(view, job)
-    state = "" if problem is None else problem.backup_state
+    state = get_backup_state(view, job)
     has_data = bool(latest_backup_time(job)) and state != BACKUP_LOST
     return Recovery(job_name=job.name, has_data=has_data, is_unreachable=state == BACKUP_UNREACHABLE)
