@@ -64,7 +64,7 @@ from swarmbus.kit.messages.volumes import (
     VolumeProblem,
 )
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import JobStatus, Service, Task, format_node_name
+from swarmbus.kit.model.objects import JobStatus, Service, Task, TaskStatus, format_node_name
 from swarmbus.kit.model.previous_release.backup_results import parse_restore_test_failure
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
@@ -164,6 +164,11 @@ def find_worst_backup_problem(view: StoreView, job: Service) -> VolumeProblem | 
             volume=name, node="", what=description, **remedy.fields, since=since, backup_job=job.id, backup_state=state
         )
 
+    def build_warning(status: TaskStatus, remedy: Remedy) -> VolumeProblem:
+        state = BACKUP_INCONSISTENT if reports_inconsistency(status.error) else BACKUP_WARNING
+        description = f"the last backup of {name} succeeded, but {status.error}"
+        return build_problem(state, description, remedy, status.applied_at)
+
     outage, started_at = _inspect_store(view, backup, ref)
     if outage is not None and outage.is_permanent:
         description = f"{name} has no backup: the node of its destination, {backup.to}, was removed from the cluster"
@@ -190,28 +195,16 @@ def find_worst_backup_problem(view: StoreView, job: Service) -> VolumeProblem | 
     # A run that uploaded nothing hasn't seen the repository.
     uploaded = next((each.status for each in attempts if each.status.saved), None)
     if uploaded is not None and (other := parse_conflicting_snapshot(uploaded.error)):
-        description = f"the last backup of {name} succeeded, but {uploaded.error}"
-        state = BACKUP_INCONSISTENT if reports_inconsistency(uploaded.error) else BACKUP_WARNING
-        return build_problem(
-            state,
-            description,
-            format_branch_remedy(ref, other, backup.repository, is_cluster=is_cluster),
-            uploaded.applied_at,
-        )
-    if attempts and reports_inconsistency(attempts[0].status.error):
-        description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
-        since = attempts[0].status.applied_at
-        remedy = format_consistency_remedy(ref, job.spec.task, attempts[0].status.error)
-        return build_problem(BACKUP_INCONSISTENT, description, remedy, since)
+        return build_warning(uploaded, format_branch_remedy(ref, other, backup.repository, is_cluster=is_cluster))
+    newest = attempts[0].status if attempts else TaskStatus()
+    if reports_inconsistency(newest.error):
+        return build_warning(newest, format_consistency_remedy(ref, job.spec.task, newest.error))
     restore_test = job.spec.annotations.labels.get(RESTORE_TEST_LABEL, "")
     if failure := parse_restore_test_failure(restore_test):
         description = f"the last restore test of {name} failed, {failure}"
         retest = swarmctl("volume test-restore", ref, *select_job("--from", is_cluster=is_cluster))
         return build_problem(BACKUP_UNVERIFIED, description, retest)
-    if attempts and attempts[0].status.error not in {"", EARLIER_INSTANT}:
-        description = f"the last backup of {name} succeeded, but {attempts[0].status.error}"
-        return build_problem(BACKUP_WARNING, description, rerun, attempts[0].status.applied_at)
-    return None
+    return None if newest.error in {"", EARLIER_INSTANT} else build_warning(newest, rerun)
 
 
 def _inspect_store(view: StoreView, backup: Backup, ref: str) -> tuple[Outage | None, list[float]]:
