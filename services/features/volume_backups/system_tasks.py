@@ -75,6 +75,10 @@ def list_backup_jobs(services: Iterable[Service]) -> Iterator[tuple[Service, Bac
             yield service, backup
 
 
+def list_restore_jobs(services: Iterable[Service]) -> Iterator[tuple[Service, Restore]]:
+    return ((job, kind) for job in services if isinstance(kind := classify_system_task(job.spec), Restore))
+
+
 def get_backup(job: ServiceSpec) -> Backup:
     backup = classify_system_task(job)
     assert isinstance(backup, Backup), "the caller found the job by its kind"

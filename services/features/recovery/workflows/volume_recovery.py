@@ -23,7 +23,7 @@ from swarmbus.features.volume_backups.core.data_items import (
 )
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector, describe_fallback, list_fallbacks
 from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION, CONSISTENT, PREFERS_DUMP
-from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, REPLACED_NODE, Restore
+from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, REPLACED_NODE, list_restore_jobs
 from swarmbus.features.volume_backups.task_messages import reports_inconsistency
 from swarmbus.features.volume_backups.workflows import cluster_copies, restore
 from swarmbus.kit.errors import DataLoss, FailedPrecondition
@@ -45,7 +45,6 @@ from swarmbus.kit.model.storage.local_volumes import (
 )
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
-from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.tasks import finish_all
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
@@ -217,9 +216,8 @@ async def recover_volume(
 
 async def _find_job_to_resume(context: Context, key: VolumeKey, snapshot_id: str) -> Service | None:
     """Return the job that restores a snapshot as a volume, unless it has failed."""
-    for job in await context.client.services.list():
-        kind = classify_system_task(job.spec)
-        if isinstance(kind, Restore) and kind.volume == key and snapshot_id in job.spec.task.container.command:
+    for job, kind in list_restore_jobs(await context.client.services.list()):
+        if kind.volume == key and snapshot_id in job.spec.task.container.command:
             states = {each.status.state for each in await context.client.services.tasks(job.id)}
             if states.isdisjoint({TaskState.FAILED, TaskState.REJECTED}):
                 return job

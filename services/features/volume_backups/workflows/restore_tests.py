@@ -27,8 +27,8 @@ from swarmbus.features.volume_backups.policies import BackupPolicy
 from swarmbus.features.volume_backups.records import RESTORE_TEST_JOB_LABEL
 from swarmbus.features.volume_backups.system_tasks import (
     TESTED_VOLUME,
-    Restore,
     get_backup,
+    list_restore_jobs,
 )
 from swarmbus.features.volume_backups.workflows import restore
 from swarmbus.features.volume_backups.workflows.backup import get_backup_job
@@ -66,7 +66,6 @@ from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfie
 from swarmbus.kit.model.workloads.driver_fields import NONE, SANDBOX
 from swarmbus.kit.model.workloads.isolation import has_unset_isolation
 from swarmbus.kit.model.workloads.restore_tests import ORIGINAL_TASK, OriginalTask
-from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_volume_copies
@@ -211,15 +210,13 @@ async def _test_backup(
 
 
 def _find_restore_job(services: Sequence[Service], volume: VolumeKey) -> Service | None:
-    kinds = ((each, classify_system_task(each.spec)) for each in services)
-    return next((each for each, kind in kinds if isinstance(kind, Restore) and kind.volume == volume), None)
+    return next((job for job, kind in list_restore_jobs(services) if kind.volume == volume), None)
 
 
 async def _clean_up(context: Context, request: RestoreTestRequest, journal: Journal[RestoreTestCheckpoint]) -> None:
     """Remove the objects of this test, and those that an incomplete test of the same volume has left."""
-    engine, name = request.volume.engine, request.volume.name
-    kinds = (classify_system_task(each.spec) for each in await context.client.services.list())
-    found = [x.volume for x in kinds if isinstance(x, Restore) and (x.volume.engine, x.tested) == (engine, name)]
+    tested, jobs = request.volume, list_restore_jobs(await context.client.services.list())
+    found = [kind.volume for _, kind in jobs if (kind.volume.engine, kind.tested) == (tested.engine, tested.name)]
     for key in dict.fromkeys(found if journal.checkpoint is None else (journal.checkpoint.volume, *found)):
         await _remove_test_objects(context, key)
 
