@@ -38,6 +38,7 @@ from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, Restore
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.liveness import is_node_ready, is_node_up, is_task_active
 from swarmbus.kit.model.objects import LocalVolume, Service, Task
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.volume_availability import find_available_copy
@@ -172,5 +173,6 @@ def _can_apply(view: PlannerView, job: Service, done: Task, pinned: LocalVolume 
 
 
 def _mark_applied(job: Service, now: float) -> Service:
-    annotations = replace(job.spec.annotations, labels={**job.spec.annotations.labels, RESTORE_APPLIED_LABEL: "yes"})
-    return replace(job, spec=replace(job.spec, annotations=annotations), meta=replace(job.meta, updated_at=now))
+    return replace(
+        job, spec=add_labels(job.spec, {RESTORE_APPLIED_LABEL: "yes"}), meta=replace(job.meta, updated_at=now)
+    )

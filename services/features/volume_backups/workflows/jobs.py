@@ -23,6 +23,7 @@ from swarmbus.features.volume_backups.workflows.repositories import (
     BackupRepository,
 )
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import replace_container, replace_task
 from swarmbus.kit.model.specs import (
     ReplicatedJob,
     ServiceSpec,
@@ -83,8 +84,7 @@ def build_restore_job_spec(
     """Return a job, called ``name``, that restores a backup as the volume ``key``."""
     command = (*FILL, *args, *source.arguments)
     spec = with_secrets(service_spec(name, command=command, restart=ONCE, constraints=constraints), source.given)
-    container = replace(spec.task.container, image=source.image, env=tuple(map("=".join, env.items())))
-    copied = VolumeCopy(name=key.name, engine=key.engine, is_new=True)
-    spec = replace(spec, mode=ReplicatedJob(), task=replace(spec.task, container=container, copies=copied))
+    spec = replace_container(spec, image=source.image, env=tuple(map("=".join, env.items())))
+    spec = replace_task(spec, copies=VolumeCopy(name=key.name, engine=key.engine, is_new=True))
     kind = Restore(volume=key, tested=env.get(TESTED_VOLUME, ""), replaces=env.get(REPLACED_NODE))
-    return declare_system_task(spec, kind)
+    return declare_system_task(replace(spec, mode=ReplicatedJob()), kind)

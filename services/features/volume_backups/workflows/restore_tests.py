@@ -43,7 +43,7 @@ from swarmbus.kit.model.ids import NetworkId, NodeId, ServiceId
 from swarmbus.kit.model.networking.engine_names import normalize_architecture
 from swarmbus.kit.model.objects import Node, Service, format_node_name
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.states import MountType, RestartCondition, TaskState
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
 from swarmbus.kit.model.status.transient import is_transient
@@ -274,9 +274,8 @@ def _find_volume_users(
     slots = dict.fromkeys(((pinned and pinned.slot) or 1, *numbers))
     ordered = sorted(nodes, key=lambda node: pinned is None or node.id != pinned.node_id)
     for service in (each for each in services if can_mount_volume(each.spec.task, key)):
-        is_global = isinstance(service.spec.mode, specs.Global | specs.GlobalJob)
         for node, number in product(ordered, slots):
-            slot = node.id if is_global else number
+            slot = node.id if specs.is_global(service.spec) else number
             mounts = list_slot_volume_mounts(service.spec, service.id, slot, get_node_template_fields(node))
             if sources := frozenset(each.mount.source for each in mounts if each.key == key):
                 yield VolumeUser(service, slot, sources)
@@ -387,9 +386,7 @@ class _RestoreTest:
             )
             network = (await self._client.networks.create(made)).id
         spec = restore_test_spec(user, name=self._key.name, volume=self._key.name, node=self._node, network=network)
-        labels = {**spec.annotations.labels, **self._annotations.labels}
-        service = await self._client.services.create(replace_labels(spec, labels))
-        is_job = isinstance(user.service.spec.mode, specs.ReplicatedJob | specs.GlobalJob)
+        service = await self._client.services.create(add_labels(spec, self._annotations.labels))
         try:
             await self._client.services.wait(service.id, timeout_s=timeout_s, stable_s=STABLE_S)
         except (FailedPrecondition, DeadlineExceeded) as error:
@@ -398,14 +395,14 @@ class _RestoreTest:
             else:
                 self.has_backup_failed = not _STARTED.isdisjoint(await self._list_task_states(service))
             raise
-        if not is_job and TaskState.COMPLETE in await self._list_task_states(service):
+        if not specs.is_job(user.service.spec) and TaskState.COMPLETE in await self._list_task_states(service):
             self.has_backup_failed = True
             raise FailedPrecondition(f"{user.service.name} exited with code 0 on the restored volume")
         outcome = "became healthy" if spec.task.container.health_check is not None else "ran"
         return f", {user.service.name} {outcome} in {format_age(self._clock.monotonic() - started_at)}"
 
     async def _list_task_states(self, service: Service) -> set[TaskState]:
-        return {task.status.state for task in await self._client.tasks.list(Filters(service_ids=(service.id,)))}
+        return {task.status.state for task in await self._context.list_service_tasks(service)}
 
     async def run_check_command(self, line: str) -> str:
         tasks = await self._client.services.tasks(self._key.name)
