@@ -74,12 +74,7 @@ def is_new_destination(old: BackupPolicy, new: BackupPolicy) -> bool:
 
 def _merge_schedule(old: CronSchedule | None, options: BackupOptions) -> CronSchedule | None:
     base = old or options.schedule
-    if options.cron is not None:
-        cron = options.cron
-    elif base is None:
-        cron = ""
-    else:
-        cron = base.cron
+    cron = base.cron if base and options.cron is None else options.cron
     if not cron:
         if options.time_zone is not None:
             hint = "add --schedule"
