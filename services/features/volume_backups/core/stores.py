@@ -114,10 +114,8 @@ def find_store_node_outage(view: StoreView, service: Service, store: BackupStore
 
 
 def find_backup_store_outage(view: StoreView, service: Service) -> Outage | None:
-    """Return the outage of a service, if it is a backup store whose node can't run it."""
-    store = classify_system_task(service.spec)
-    if not isinstance(store, BackupStore):
-        return None
+    """Return the outage of a backup store whose node can't run it."""
+    store = get_backup_store(service)
     return find_store_node_outage(view, service, store, next(iter(list_volumes_in_store(view, service, store)), ""))
 
 
