@@ -141,8 +141,8 @@ async def activate(
     predecessors: Sequence[Predecessor],
     *,
     is_rehearsal: bool,
-    secrets: Mapping[str, str] | None = None,
-    job_overrides: Mapping[str, JobOverrides] = {},
+    secrets: Mapping[str, str],
+    job_overrides: dict[str, JobOverrides],
 ) -> None:
     """Finish a recovery: continue the backups with the same kit, or record that the cluster is a rehearsal.
 
@@ -152,16 +152,14 @@ async def activate(
     settings = await fetch_settings(context)
     if settings is None:
         raise FailedPrecondition("the settings of the recovery were removed: run `swarmctl backup recover` again")
-    restored, names = secrets or {}, dict(settings.secrets)
-    values = (await _fetch_secrets(context, (*names.values(), *restored.values()))).values
-    for variable, name in restored.items():
+    names = dict(settings.secrets)
+    values = (await _fetch_secrets(context, (*names.values(), *secrets.values()))).values
+    for variable, name in secrets.items():
         if variable in names and name in values and values[name] == values.get(names[variable]):
             names[variable] = name
-    settings = replace(settings, job_overrides=dict(job_overrides))
+    settings = replace(settings, secrets=names, predecessors=tuple(predecessors), job_overrides=job_overrides)
     mode, now = Mode.REHEARSAL if is_rehearsal else Mode.ENABLED, await fetch_cluster_time(context)
-    await write_settings(
-        context, replace(settings, mode=mode, secrets=names, predecessors=tuple(predecessors), enabled_at=now)
-    )
+    await write_settings(context, replace(settings, mode=mode, enabled_at=now))
 
 
 async def _fetch_secrets(context: Context, names: Iterable[str]) -> KitSecrets:
