@@ -70,7 +70,7 @@ async def _create(context: Context, creation: Creation, journal: Journal[None]) 
     database = creation.database
     await lifecycle.apply_database(context, database, EmptyOrigin())
     if database.engine is Engine.VALKEY:  # Its backups belong on another node.
-        await lifecycle.wait_for_server_node(context, database)
+        await lifecycle.wait_until_placed(context, database)
     await remote_backup.apply_backups(context, database)
     return await lifecycle.get_database(context, database.name)
 

@@ -184,11 +184,6 @@ async def describe_member_outage(context: Context, *volumes: str) -> str:
 # -- creating and changing
 
 
-def new_instance(name: str, engine: Engine, major_version: int, *, is_preview: bool) -> Instance:
-    """Return an instance with volume names that have never been used."""
-    return definitions.build_instance(name, engine, major_version, secrets.token_hex(4), is_preview=is_preview)
-
-
 async def new_database(
     context: Context,
     name: str,
@@ -224,10 +219,11 @@ async def new_database(
             f"cannot create database {name}: it must be confined, and no node can do that",
             hint=f"{CONFINEMENT_REQUIREMENTS}; `supervisor doctor` on a node shows what it lacks",
         )
+    token = secrets.token_hex(4)  # The volumes get names that have never been used.
     return Database(
         name=name,
         engine=engine,
-        instance=new_instance(name, engine, major_version or max(versions), is_preview=is_preview),
+        instance=definitions.build_instance(name, engine, major_version or max(versions), token, is_preview=is_preview),
         port=_choose_ports(name, 1, services, taken_ports)[0],
         stack=stack,
         has_network=confine or choose_stack_network_driver(nodes) == OVERLAY,
@@ -409,12 +405,11 @@ async def _fetch_last_periods(context: Context, database: Database) -> tuple[tup
     return ()
 
 
-async def wait_for_server_node(context: Context, database: Database) -> NodeId | None:
+async def wait_until_placed(context: Context, database: Database) -> None:
     async for _ in Poll(context.clock, PLACEMENT_WAIT_S, POLL_S):
-        for task in sorted(await context.client.services.tasks(database.name), key=lambda each: each.slot):
-            if task.node_id is not None and task.desired_state <= TaskState.RUNNING:
-                return task.node_id
-    return None
+        tasks = await context.client.services.tasks(database.name)
+        if any(task.node_id and task.desired_state <= TaskState.RUNNING for task in tasks):
+            return
 
 
 # -- waiting
@@ -500,12 +495,6 @@ async def _can_commit(context: Context, database: Database, primary: Task, deadl
                     attempt.cancel()
                     return False
     return attempt.result()
-
-
-async def wait_for_members(context: Context, database: Database, *, timeout_s: float | None = None) -> None:
-    """Wait until every member runs the current spec and is healthy, and the primary has committed a transaction."""
-    await wait_for_service(context, database.name, timeout_s=timeout_s)
-    await _wait_for_primary(context, database, timeout_s)
 
 
 async def wait_for_archiver(context: Context, database: Database, *, timeout_s: float | None = None) -> None:

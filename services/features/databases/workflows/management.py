@@ -243,7 +243,8 @@ async def _wait_for_members(context: Context, database: Database, timeout_s: flo
     name, volumes = database.name, definitions.list_member_volumes(database.instance)
     if not (outage := await lifecycle.describe_member_outage(context, *volumes)):
         try:
-            await lifecycle.wait_for_members(context, database, timeout_s=timeout_s)
+            await lifecycle.wait_for_service(context, name, timeout_s=timeout_s)
+            await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
         except (FailedPrecondition, DeadlineExceeded) as error:
             if needs_all:
                 error.add_note(f"to continue with a single server instead, run `swarmctl db update {name} --ha=false`")
