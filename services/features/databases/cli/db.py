@@ -179,10 +179,8 @@ async def _create_database(context: Context, flags: argparse.Namespace) -> Comma
     context.output.print_line(database.name)
     context.output.flush()
     context.output.on_interrupt = f"{database.name} is created" + (", but not attached yet" if flags.attach else "")
-    await management.finish_change(
-        context, database, waits=not flags.detach, timeout_s=timeout_s, needs_all_members=True
-    )
     if not flags.detach:
+        await management.finish_change(context, database, timeout_s=timeout_s, needs_all_members=True)
         for line in output.describe_new_database(await management.fetch_status(context, database.name)):
             context.output.print_to_stderr(line)
     code = CommandExitCode.OK
@@ -261,9 +259,8 @@ async def _finish(
     needs_all_members: bool = False,
 ) -> None:
     context.output.on_interrupt = f"the cluster continues to apply the change to {database.name}"
-    await management.finish_change(
-        context, database, waits=waits, timeout_s=timeout_s, needs_all_members=needs_all_members
-    )
+    if waits:
+        await management.finish_change(context, database, timeout_s=timeout_s, needs_all_members=needs_all_members)
     context.output.on_interrupt = ""
     context.output.print_line(database.name)
 

@@ -199,7 +199,6 @@ async def finish_change(
     context: Context,
     database: Database,
     *,
-    waits: bool = True,
     timeout_s: float | None = None,
     needs_all_members: bool = False,
 ) -> None:
@@ -208,15 +207,14 @@ async def finish_change(
     Unless ``needs_all_members`` is set, a member whose node is unavailable causes only a warning.
     """
     archiver = definitions.get_archiver_name(database.name)
-    if waits and not database.is_stopped and database.instance.generation:
+    if not database.is_stopped and database.instance.generation:
         await _wait_for_members(context, database, timeout_s, needs_all=needs_all_members)
-    elif waits and not database.is_stopped:
+    elif not database.is_stopped:
         await lifecycle.wait_until_ready(context, database, timeout_s=timeout_s)
-    if waits:
-        await start_first_backup(context, database)
-        if not await operations.find_active(context, database.name):
-            await check_configuration(context, database.name)
-    if not waits or not definitions.has_archiver(database):
+    await start_first_backup(context, database)
+    if not await operations.find_active(context, database.name):
+        await check_configuration(context, database.name)
+    if not definitions.has_archiver(database):
         return
     if database.is_stopped:
         await lifecycle.wait_until_stopped(context, archiver)
