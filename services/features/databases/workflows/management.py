@@ -108,23 +108,21 @@ async def run_creation(
     if existing is None:
         stack = await choose_stack(context, name) if stack is None else stack
         database = settings.apply(await lifecycle.new_database(context, name, kind, major_version, stack=stack))
-    else:
-        database = settings.apply(existing)
-        is_same_engine = kind is existing.engine and major_version in {None, existing.instance.major_version}
-        if database != existing or not is_same_engine or stack not in {None, existing.stack}:
-            raise AlreadyExists(
-                f"database {name} already exists, with other settings",
-                hint=f"to change it, run `swarmctl db update {name}`",
-            )
-        context.output.print_to_stderr(f"database {name} already exists, and keeps its data")
-    await check_settings(context, database, existing)
-    if existing is not None and definitions.is_converting(existing):
+        await check_settings(context, database, None)
+        if database.is_highly_available:
+            database = await lifecycle.with_new_generation(context, database)
+        return await store_new_database(context, database)
+    is_same_engine = kind is existing.engine and major_version in {None, existing.instance.major_version}
+    if settings.apply(existing) != existing or not is_same_engine or stack not in {None, existing.stack}:
+        raise AlreadyExists(
+            f"database {name} already exists, with other settings",
+            hint=f"to change it, run `swarmctl db update {name}`",
+        )
+    context.output.print_to_stderr(f"database {name} already exists, and keeps its data")
+    await check_settings(context, existing, existing)
+    if definitions.is_converting(existing):
         raise FailedPrecondition(f"a change of database {name} is unfinished: run `swarmctl db update {name}`")
-    if existing is not None:
-        return await store_change(context, Change(database=database, base=existing))
-    if database.is_highly_available:
-        database = await lifecycle.with_new_generation(context, database)
-    return await store_new_database(context, database)
+    return await store_change(context, Change(database=existing, base=existing))
 
 
 async def run_update(
