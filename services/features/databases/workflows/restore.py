@@ -34,6 +34,7 @@ from swarmbus.features.databases.workflows.removal import drop_log_hint
 from swarmbus.features.databases.workflows.restore_sources import (
     RestoreSource,
     SourceRequest,
+    describe_local,
     fetch_source,
     resolve_fork,
     resolve_source,
@@ -141,25 +142,15 @@ async def fork_database(context: Context, request: RestoreRequest) -> RestoreRes
     if (resumed := await _continue_earlier(context, request, pending)) is not None:
         return resumed
     source = await lifecycle.get_database(context, request.source)
-    await _plan(context, request, pending, source)
+    await _plan(context, request, pending, source, describe_local(source))
     found = await resolve_fork(context, source, request.name)
     return await _submit(context, request, pending, source, found)
 
 
 async def _plan(
-    context: Context,
-    request: RestoreRequest,
-    pending: Unfinished,
-    source: Database | None,
-    copy: RestoreSource | None = None,
+    context: Context, request: RestoreRequest, pending: Unfinished, source: Database | None, copy: RestoreSource
 ) -> Database:
     """Return the new database's definition. The tags of ``copy`` override the source, which may have been upgraded."""
-    if copy is not None:
-        engine, version, confine = copy.engine, copy.major_version, copy.is_confined
-        confine = confine or (source is not None and source.is_confined)
-    else:
-        assert source is not None, "a restore has a source or a copy"
-        engine, version, confine = source.engine, source.instance.major_version, source.is_confined
     stack = request.stack if request.stack is not None else source.stack if source else ""
     if request.ttl_s is not None and not stack and await context.is_operator():
         raise PermissionDenied(
@@ -173,16 +164,14 @@ async def _plan(
     # A restore with --from is probably meant to replace the database that has the name now.
     original = source or await _find_namesake(context, request.source, stack)
     new = await lifecycle.new_database(
-        context, request.name, engine, version, stack=stack, confine=confine, source=original
+        context, request.name, copy.engine, copy.major_version, stack=stack, confine=copy.is_confined, source=original
     )
     if source is not None:
         new = inherit_settings(source, new)
-    if copy is not None:
-        new = replace(new, extensions=copy.extensions)
     if request.ttl_s is not None:
         # Use the later of the cluster's time and the local time, so that one wrong clock can't shorten the TTL.
         new = replace(new, expires_at=max(await fetch_cluster_time(context), context.clock.wall()) + request.ttl_s)
-    return replace(new, unfinished=pending)
+    return replace(new, extensions=copy.extensions, unfinished=pending)
 
 
 async def _find_namesake(context: Context, name: str, stack: str) -> Database | None:

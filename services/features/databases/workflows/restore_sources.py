@@ -149,7 +149,7 @@ async def resolve_fork(context: Context, source: Database, name: str) -> Restore
     """Back up every commit of a database so far, and return that backup. ``name`` is that of the fork."""
     if source.engine is Engine.POSTGRES:
         position = await wait_until_archived(context, source)
-        return _describe_local(
+        return describe_local(
             source, ArchiveOrigin(archive_volume=source.instance.archive_volume, reaches_lsn=position)
         )
     if await is_expiring(context, source):
@@ -334,7 +334,7 @@ async def _select_source(search: _Search) -> RestoreSource:
             hints = _suggest_retries(search, backup, is_partial=bool(patterns))
             return replace(found, hints=hints, request=replace(search.request, instance=copy.tags.volume))
         await _read_manifests(search, search.repositories[copy], manifests)
-    return _describe_local(search.owners[backup.volume], ArchiveOrigin(archive_volume=backup.volume, at=at))
+    return describe_local(search.owners[backup.volume], ArchiveOrigin(archive_volume=backup.volume, at=at))
 
 
 def _offer_fallback(search: _Search, damage: str, copy: RemoteCopy) -> FailedPrecondition:
@@ -392,7 +392,7 @@ async def _read_manifests(search: _Search, repository: Repository, manifests: di
                 backups[:] = [selection.limit_to_manifest(each, copy, manifest) for each in backups]
 
 
-def _describe_local(owner: Database, origin: ArchiveOrigin) -> RestoreSource:
+def describe_local(owner: Database, origin: ArchiveOrigin | None = None) -> RestoreSource:
     return RestoreSource(
         engine=owner.engine,
         major_version=owner.instance.major_version,
