@@ -9,8 +9,9 @@ from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from swarmbus.features.databases.core.history_selection import format_periods
 from swarmbus.features.databases.records import Engine
-from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore, restore_sources
+from swarmbus.features.databases.workflows import attachments, lifecycle, management, promote, restore
 from swarmbus.features.databases.workflows.status import DatabaseStatus
 from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
 from swarmbus.kit.model.syntax.time_format import format_timestamp
@@ -82,7 +83,8 @@ async def preview_restore(context: Context, name: str, *, source: SeenDatabase, 
     if not 0 < at <= await fetch_cluster_time(context):
         raise InvalidArgument.at("time", "must be in the past", time)
     if status.restorable and not any(each.start < at + 1 <= each.end for each in status.restorable):
-        raise restore_sources.build_uncovered_error(source.name, at, status.restorable)
+        periods = format_periods(status.restorable)
+        raise FailedPrecondition(f"cannot restore {source.name} to {time}: its history covers only {periods}")
     if database.engine is Engine.VALKEY and await context.is_operator():
         raise PermissionDenied("only admins can restore a Valkey database: ask an admin")
     await lifecycle.new_database(context, name, database.engine, stack=database.stack, source=database)

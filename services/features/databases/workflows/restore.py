@@ -255,7 +255,7 @@ async def _restore(context: Context, restore: Restore, journal: Journal[_Progres
         restored_to = await read_restored_time(context, new) if is_postgres else progress.restored_to
         progress = await advance(_Stage.FINISH, restored_to)
     with operations.abandon_on_failure(journal):
-        await _remove_download(context, new.name)
+        await downloads.remove_download(context, definitions.get_download_volume(new.name))
         locale = await inspect_copy(context, new, journal.warn, is_restored=True)
         stored = await lifecycle.reread_database(context, new)
         new = replace(stored, unfinished=None, locale=locale)
@@ -306,7 +306,7 @@ async def _undo(context: Context, restore: Restore, journal: Journal[_Progress])
         await removal.discard_database(context, each)
         if await lifecycle.find_service(context.client, each.name) is None:
             await remove_expiry(context, each)
-            await _remove_download(context, each.name)
+            await downloads.remove_download(context, definitions.get_download_volume(each.name))
     volume = new.instance.data_volume
     if restore.filler and not definitions.find_database_by_volume(await lifecycle.list_databases(context), volume):
         await removal.remove_volume(context, volume)
@@ -326,10 +326,6 @@ async def read_restored_time(context: Context, new: Database) -> float | None:
             report_warning(context, f"the time of the last restored transaction is unknown: {error}")
             return None
     return None
-
-
-async def _remove_download(context: Context, name: str) -> None:
-    await downloads.remove_download(context, definitions.get_download_volume(name))
 
 
 def _describe(restore: Restore) -> OperationScope:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
@@ -192,12 +192,6 @@ async def fetch_source(
             error.add_note(_suggest_fallback(source.request, f"{source.request.instance}@{error.fallback_id}"))
         raise
     return source.origin and replace(source.origin, archive_volume=volume)
-
-
-def build_uncovered_error(name: str, at: float, periods: Sequence[Period]) -> FailedPrecondition:
-    return FailedPrecondition(
-        f"cannot restore {name} to {format_timestamp(at)}: its history covers only {selection.format_periods(periods)}"
-    )
 
 
 # -- finding backups
