@@ -87,8 +87,7 @@ async def fetch_architectures(context: Context, database: Database) -> tuple[str
 
 
 def resolve_database_image(database: Database, stored: StoredLocks) -> str:
-    runtimes = {RUNTIME: (database.engine, database.instance.major_version)}
-    return resolve_runtime_image(runtimes, definitions.get_image_stack(database), stored=stored)
+    return resolve_runtime_image(choose_runtimes(database, None), definitions.get_image_stack(database), stored=stored)
 
 
 def get_locked_versions(database: Database, stored: StoredLocks) -> Versions:
@@ -106,19 +105,13 @@ def find_update(record: DatabaseRecord, stored: StoredLocks) -> list[str] | None
     return None if is_current or list_newer(running, locked) else list_newer(locked, running)
 
 
-async def _describe_downgrade(context: Context, database: Database, runtime: Runtime) -> str:
-    """Return the packages that a runtime has and the database's lock lacks, or an empty string."""
-    stored = await fetch_stored_locks(context)
-    running = read_image_versions(database.engine, runtime.image)
-    in_use = {*map(get_architecture, await context.list_nodes())} & {*runtime.architectures}
-    dropped = (f"packages for {each}" for each in sorted(in_use - get_lock(database, stored).keys()))
-    return " and ".join((*list_newer(running, get_locked_versions(database, stored)), *dropped))
-
-
 async def keeps_newer_runtime(context: Context, record: DatabaseRecord) -> bool:
     """Return whether the lock would downgrade a server, and print a warning if so."""
-    database = record.spec
-    if lost := await _describe_downgrade(context, database, record.runtime):
+    database, stored = record.spec, await fetch_stored_locks(context)
+    running = read_image_versions(database.engine, record.runtime.image)
+    in_use = {*map(get_architecture, await context.list_nodes())} & {*record.runtime.architectures}
+    dropped = (f"packages for {each}" for each in sorted(in_use - get_lock(database, stored).keys()))
+    if lost := " and ".join((*list_newer(running, get_locked_versions(database, stored)), *dropped)):
         report_warning(
             context,
             f"{database.name} keeps its runtime, because the lock lacks {lost}: {_UPDATE_HINT}, or run "
