@@ -574,6 +574,10 @@ async def list_members(context: Context, database: Database) -> list[Task]:
     return [x for x in tasks if is_task_serving(x) and x.node_id in up]
 
 
+async def lacks_member(context: Context, database: Database) -> bool:
+    return bool(database.instance.generation) and len(await list_members(context, database)) < MEMBERS
+
+
 async def _select_primary(context: Context, database: Database, members: Sequence[Task]) -> Task | None:
     holder_id = (await context.client.services.lease(database.name)).holder_id
     return next((each for each in members if each.id == holder_id), None)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, rotation, specs
 from swarmbus.features.databases.core.logins import PASSWORD_LENGTHS, SECOND_LOGIN, choose_login, hash_password
-from swarmbus.features.databases.records import APP_ROLE, MEMBERS, Database, Engine
+from swarmbus.features.databases.records import APP_ROLE, Database, Engine
 from swarmbus.features.databases.workflows import lifecycle
 from swarmbus.features.databases.workflows.attached import check_clients_are_visible
 from swarmbus.features.databases.workflows.configuration import reconfigure, restore_configuration
@@ -104,7 +104,7 @@ async def _check_server(context: Context, database: Database) -> None:
         raise FailedPrecondition(f"database {name} belongs to a preview: use `swarmctl secret rotate`")
     await check_clients_are_visible(context, name)
     await lifecycle.find_server_task(context, database)
-    if database.instance.generation and len(await lifecycle.list_members(context, database)) < MEMBERS:
+    if await lifecycle.lacks_member(context, database):
         raise FailedPrecondition(f"database {name} lacks a member: run `swarmctl why {name}`")
 
 

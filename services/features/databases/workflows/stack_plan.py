@@ -28,7 +28,7 @@ from swarmbus.features.databases.core.declarations import (
     describe_conversion,
 )
 from swarmbus.features.databases.core.inheritance import inherit_settings
-from swarmbus.features.databases.records import MEMBERS, Database, DatabaseRecord, EmptyOrigin, Engine, Runtime
+from swarmbus.features.databases.records import Database, DatabaseRecord, EmptyOrigin, Engine, Runtime
 from swarmbus.features.databases.runtimes.catalog import StoredLocks
 from swarmbus.features.databases.workflows import lifecycle, management, operations, remote_backup
 from swarmbus.features.databases.workflows.attachments import check_running, fetch_catalog, select_requests
@@ -156,13 +156,15 @@ class _DeploymentPlanner:
         self._requests = select_requests(stack.variables)
         self._steps: dict[str, _Step] = {}
         self._notices: list[str] = []
-        self._locks: StoredLocks | None = None
+        self._locks: StoredLocks = {}
 
     async def build_plan(self) -> ProviderPlan:
         context, file, stack = self._context, self._file, self._stack
         names = self._name_entries()
         selected = [each.name for each in file.provided if each.noun == NOUN and each.is_selected]
         prefixes = self._choose_prefixes(names)
+        if selected or self._requests or stack.is_preview:
+            self._locks = await fetch_stored_locks(context)
         for entry in selected:
             await self._plan_entry(entry, names[entry], prefixes[entry])
         stored = self._requests
@@ -263,15 +265,18 @@ class _DeploymentPlanner:
         reject(replace(x, path=f"services.{entry}: {x.path}") for x in specs.find_database_problems(new, old))
         if new != old and await self._context.get_role() is not UserRole.VIEWER:
             await management.check_settings(self._context, new, old, is_plan=True)
-        if old is not None and new.history_days < old.history_days:
+        if old is None:
+            if new.is_highly_available:
+                new = await lifecycle.with_new_generation(self._context, new, self._list_taken_ports())
+            self._steps[name] = _Step(None, new)
+            return
+        if new.history_days < old.history_days:
             self._notices.append(
                 f"the backups of {name} that are older than {format_count(new.history_days, 'day')} will be deleted"
             )
-        if old is None and new.is_highly_available:
-            new = await lifecycle.with_new_generation(self._context, new, self._list_taken_ports())
-        if old is not None and old.is_highly_available and declared.is_highly_available is None:
+        if old.is_highly_available and declared.is_highly_available is None:
             self._notices.append(f"database {name} stays highly available: set `ha: true` to confirm, or `ha: false`")
-        await self._add_step(old, new)
+        await self._plan_update(old, new)
 
     def _list_taken_ports(self) -> set[int]:
         planned = {port for each in self._steps.values() for port in (each.new.port, *each.new.member_ports)}
@@ -302,30 +307,28 @@ class _DeploymentPlanner:
             return old
         return replace(old, is_preview=False, instance=definitions.with_archive(old.instance, old.engine))
 
-    async def _add_step(self, old: Database | None, new: Database) -> None:
-        changes = [] if old is None else [*describe_changes(old, new)]
-        converts = old is not None and definitions.is_converting(new)
-        repairs = [] if old is None else self._find_repairs(old)
-        if self._locks is None:
-            self._locks = await fetch_stored_locks(self._context)
+    async def _plan_update(self, old: Database, new: Database) -> None:
+        changes, converts = [*describe_changes(old, new)], definitions.is_converting(new)
+        # A repair is a change that the database needs although its definition stays the same.
+        lacks_archiver = definitions.has_archiver(old) and definitions.get_archiver_name(old.name) not in self._services
+        repairs = ["adds its missing archiver"] if lacks_archiver else []
         # A change of only libraries doesn't justify a restart that the user hasn't requested.
-        newer = (old and find_update(self._records[old.name], self._locks)) or []
-        is_outdated = bool(newer)
-        if old is not None and is_outdated and await self._lacks_member(old):
+        newer = find_update(self._records[old.name], self._locks)
+        if newer and await lifecycle.lacks_member(self._context, old):
             self._notices.append(f"database {old.name} keeps its minor version until all of its members are healthy")
-            is_outdated = False
-        if is_outdated:
+            newer = None
+        if newer:
             repairs.insert(0, f"restarts with {' and '.join(newer)}")
-        if old is not None and converts and old.is_highly_available == new.is_highly_available:
+        if converts and old.is_highly_available == new.is_highly_available:
             # An earlier command left this conversion, so its obstacle must not fail the application's deployment.
             if obstacle := await management.describe_conversion_obstacle(self._context, new):
                 self._notices.append(obstacle)
                 converts = False
             else:
                 repairs.append(describe_conversion(new))
-        elif old is not None and old.is_stopped_to_convert and not converts:
+        elif old.is_stopped_to_convert and not converts:
             repairs.append("starts again")
-        if old is not None and repairs:
+        if repairs:
             if changes or old.is_confined or not await self._context.is_operator():
                 changes += repairs
             else:
@@ -335,19 +338,7 @@ class _DeploymentPlanner:
                 f"only an admin can change database {new.name}: {'; '.join(changes)}",
                 hint="undo that change in the file, or ask an admin to deploy it",
             )
-        self._steps[new.name] = _Step(old, new, tuple(changes), is_outdated, converts)
-
-    async def _lacks_member(self, database: Database) -> bool:
-        return (
-            bool(database.instance.generation) and len(await lifecycle.list_members(self._context, database)) < MEMBERS
-        )
-
-    def _find_repairs(self, database: Database) -> list[str]:
-        """Return the changes that a database needs although its definition stays the same."""
-        repairs = []
-        if definitions.has_archiver(database) and definitions.get_archiver_name(database.name) not in self._services:
-            repairs.append("adds its missing archiver")
-        return repairs
+        self._steps[new.name] = _Step(old, new, tuple(changes), bool(newer), converts)
 
     async def _check_new_databases(self, used: set[str]) -> None:
         file, current = self._file, self._stack.specs
@@ -414,7 +405,7 @@ class _DeploymentPlanner:
             old = self._existing[name]
             check_running(old)
             if old.is_preview and old.stack == self._file.name:
-                await self._add_step(old, self._adopt(old))
+                await self._plan_update(old, self._adopt(old))
 
     # -- results
 
@@ -456,7 +447,7 @@ class _DeploymentPlanner:
     ) -> Iterator[SecretSpec | NetworkSpec | ServiceSpec]:
         is_new_image = step.old is None or step.refreshes_runtime
         current = None if is_new_image else self._records[step.new.name].runtime
-        return list_written_objects(step.new, catalog, self._locks or {}, is_new=step.old is None, current=current)
+        return list_written_objects(step.new, catalog, self._locks, is_new=step.old is None, current=current)
 
     def _list_awaited(self, services: Sequence[ServiceSpec]) -> list[Database]:
         """Return the databases that must accept connections before the release starts.
