@@ -31,10 +31,8 @@ from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.extensions import RESTORED_HOSTS_KIND
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.status.volume_availability import get_volume_node_name
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.stored_operations import OperationScope
 from swarmbus.operations.context import Context
-from swarmbus.operations.local_volumes import list_volume_copies
 from swarmbus.operations.stored.kinds import Journal, OperationKind
 from swarmbus.operations.stored.submission import run_operation
 
@@ -120,7 +118,7 @@ async def _check_not_member(context: Context, volume: str, name: str) -> None:
     """Reject the volume of a highly available database, because another member can have later commits."""
     first = definitions.get_first_member_volume(volume) or volume
     for other in definitions.list_former_member_volumes(Instance(major_version=0, data_volume=first)):
-        if await list_volume_copies(context, VolumeKey(engine="", name=other)):
+        if await lifecycle.list_copies(context, other):
             raise FailedPrecondition(
                 f"cannot adopt volume {volume}: it belongs to a highly available database, and {other} is a standby's",
                 hint=f"restore a remote copy instead: `swarmctl db restore NAME --as {name} --from LOCATION`",
@@ -141,7 +139,7 @@ async def _claim_volumes(context: Context, new: Database) -> None:
 
 async def _check_copy_is_current(context: Context, volume: str) -> None:
     """Reject a data volume that may be outdated, unless it is pinned. The leader does the same for other services."""
-    copies = [each.volume for each in await list_volume_copies(context, VolumeKey(engine="", name=volume))]
+    copies = await lifecycle.list_copies(context, volume)
     if any(each.kept for each in copies):
         return
     nodes = await context.fetch_nodes_by_id()

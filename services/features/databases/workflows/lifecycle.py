@@ -66,7 +66,7 @@ from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.networking.network_drivers import choose_stack_network_driver
 from swarmbus.kit.model.networking.network_rules import OVERLAY
 from swarmbus.kit.model.networking.route_costs import DYNAMIC_PORTS
-from swarmbus.kit.model.objects import Secret, Service, Task
+from swarmbus.kit.model.objects import LocalVolume, Secret, Service, Task
 from swarmbus.kit.model.specs import Annotations, SecretSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import STEADY_S
@@ -82,7 +82,7 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.confinement import CONFINEMENT_REQUIREMENTS
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
-from swarmbus.operations.local_volumes import find_pinned_copy, list_volume_copies
+from swarmbus.operations.local_volumes import list_volume_copies
 from swarmbus.operations.task_replacements import explain_failed_start
 
 POLL_S: Final = 0.1
@@ -150,15 +150,19 @@ async def find_archiver(client: Client, database: Database) -> Service | None:
     return service if service is not None and is_member(service, database) else None
 
 
+async def list_copies(context: Context, volume: str) -> list[LocalVolume]:
+    """Return the copies of a database's volume on all nodes."""
+    return [each.volume for each in await list_volume_copies(context, VolumeKey(engine="", name=volume))]
+
+
 async def find_volume_node(context: Context, volume: str) -> NodeId | None:
     """Return the node that a volume is pinned to, if any."""
-    copy = await find_pinned_copy(context, VolumeKey(engine="", name=volume))
-    return None if copy is None else copy.node_id
+    return next((each.node_id for each in await list_copies(context, volume) if each.kept), None)
 
 
 async def describe_volume_outage(context: Context, volume: str) -> str:
     """Return the reason that no task can use a volume now, or an empty string."""
-    copies = [each.volume for each in await list_volume_copies(context, VolumeKey(engine="", name=volume))]
+    copies = await list_copies(context, volume)
     copy = next((each for each in copies if each.kept), None)
     if copy is None:
         return f"no node has the volume {volume}"
@@ -262,8 +266,7 @@ async def with_new_generation(context: Context, database: Database, taken_ports:
 
 async def pin_existing_copy(context: Context, volume: str) -> bool:
     """Pin a volume to the node that has it, and return whether one does. A cluster backup lacks the later pins."""
-    entries = await list_volume_copies(context, VolumeKey(engine="", name=volume))
-    copies = [each.volume for each in entries if not each.volume.missing]
+    copies = [each for each in await list_copies(context, volume) if not each.missing]
     if copies and not any(each.kept for each in copies):
         if len(copies) > 1:
             raise FailedPrecondition(f"several nodes have volume {volume}: run `swarmctl volume pin {volume} NODE`")

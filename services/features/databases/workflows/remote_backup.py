@@ -50,10 +50,8 @@ from swarmbus.kit.model.paused_activities import Activity, format_resume_command
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.remedy import swarmctl
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context, fetch_cluster_time
-from swarmbus.operations.local_volumes import find_pinned_copy
 from swarmbus.operations.scaling import with_forced_update
 from swarmbus.operations.stored.kinds import report_warning
 from swarmbus.operations.system_services import remove_service_if_exists
@@ -387,12 +385,8 @@ async def _choose_valkey_destination(
     stores = [each for each in map(_read_destination, known) if each.to.endswith(f":{destinations.STORE_VOLUME}")]
     if stores and known[-1].policy.copy.name == database.instance.data_volume:
         return stores[-1]
-    pinned = await find_pinned_copy(context, VolumeKey(engine="", name=database.instance.data_volume))
-    own = (
-        {each.node_id for each in await context.client.services.tasks(database.name)}
-        if pinned is None
-        else {pinned.node_id}
-    )
+    pinned = await lifecycle.find_volume_node(context, database.instance.data_volume)
+    own = {pinned} if pinned else {each.node_id for each in await context.client.services.tasks(database.name)}
     usable = [
         each
         for each in await context.client.nodes.list()
