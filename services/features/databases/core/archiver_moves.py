@@ -32,7 +32,6 @@ from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.node_status_messages import expected_by
 from swarmbus.kit.model.status.remedy import Remedy, suggest, swarmctl
 from swarmbus.kit.model.status.volume_availability import describe_unavailability
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.stored_operations import OperationState, decode_operations
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.value import Value
@@ -71,7 +70,7 @@ def list_due_operations(view: StoreView, now: float) -> Iterator[tuple[str, Arch
 
 
 def _find_archive(view: StoreView, database: Database) -> LocalVolume | None:
-    return view.find_pinned_volume(VolumeKey(engine="", name=database.instance.archive_volume))
+    return stored.find_volume(view, database.instance.archive_volume)
 
 
 def _is_held(record: DatabaseRecord) -> bool:

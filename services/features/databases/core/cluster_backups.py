@@ -115,7 +115,7 @@ def _describe_lag(view: StoreView, server: Service, database: Database, job: Ser
     """Return the reason that a database's copy lacks data although no run of its job has failed, or an empty string."""
     name = database.name
     if job is None:
-        volume = view.find_pinned_volume(VolumeKey(engine="", name=history.get_backed_up_volume(database)))
+        volume = stored.find_volume(view, history.get_backed_up_volume(database))
         if volume is not None and not volume.missing and _has_own_source(view, database):
             return ""
         if _is_being_filled(view, server) or now < server.meta.updated_at + STALE_GRACE_S:
@@ -125,7 +125,7 @@ def _describe_lag(view: StoreView, server: Service, database: Database, job: Ser
         return ""
     wanted_at = get_backed_up_time(view, job)
     if database.is_stopped:
-        data = view.find_pinned_volume(VolumeKey(engine="", name=database.instance.data_volume))
+        data = stored.find_volume(view, database.instance.data_volume)
         wanted_at = min(wanted_at, 0.0 if data is None else data.held.written_at)
     # The archiver of a database that has just been started is still catching up.
     if wanted_at < as_of + STALE_GRACE_S or now < server.meta.updated_at + STALE_GRACE_S:

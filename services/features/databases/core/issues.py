@@ -178,7 +178,7 @@ def find_outage_issues(context: IssueContext, service: Service) -> Iterator[Issu
 def _find_unfinished_conversion(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
     name, view = database.name, context.view
     former = definitions.list_former_member_volumes(database.instance) if database.instance.former_generation else ()
-    left = [each for each in former if view.find_pinned_volume(VolumeKey(engine="", name=each))]
+    left = [each for each in former if stored.find_volume(view, each)]
     if not (left or definitions.is_converting(database) or database.is_stopped_to_convert):
         return
     # An upgrade or a promotion converts the database as one of its steps, and has an issue of its own.
@@ -273,7 +273,7 @@ def _list_unowned_volumes(context: IssueContext) -> Sequence[LocalVolume]:
         each
         for each in view.local_volumes.values()
         if definitions.is_data_volume_name(each.name) and not (each.held.engine or each.missing or each.moved_to)
-        if each.is_chosen or view.find_pinned_volume(VolumeKey(engine="", name=each.name)) is None
+        if each.is_chosen or stored.find_volume(view, each.name) is None
     ]
     if not found:
         return ()
@@ -286,9 +286,10 @@ def _find_newer_volumes(context: IssueContext, server: Service, database: Databa
 
     A volume has the name of the database that was promoted, which usually starts with the name that it replaced.
     """
-    keys = (VolumeKey(engine="", name=each) for each in definitions.list_member_volumes(database.instance))
     # The oldest volume dates the instance, because a replaced member has a new one.
-    pinned = filter(None, map(context.view.find_pinned_volume, keys))
+    pinned = filter(
+        None, (stored.find_volume(context.view, x) for x in definitions.list_member_volumes(database.instance))
+    )
     own = min(pinned, key=lambda each: each.held.made_at or float("inf"), default=None)
     if own is None or database.is_temporary:
         return
@@ -344,7 +345,7 @@ def _find_shared_node(view: StoreView, server: Service, database: Database) -> I
     if database.instance.generation:
         return  # The members on the other nodes have the data too.
     volumes = definitions.list_instance_volumes(database.instance)
-    pinned = [found for each in volumes if (found := view.find_pinned_volume(VolumeKey(engine="", name=each)))]
+    pinned = [found for each in volumes if (found := stored.find_volume(view, each))]
     if len(pinned) < 2 or pinned[0].node_id != pinned[1].node_id or any(each.move for each in pinned):
         return
     if not is_node_up(view.nodes.get(pinned[0].node_id)):

@@ -30,7 +30,6 @@ from swarmbus.kit.model.objects import Service, format_node_name
 from swarmbus.kit.model.states import Role, TaskState
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import suggest, swarmctl
-from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.view import get_node_name
 
 FAILOVER_S: Final = 30.0
@@ -72,7 +71,7 @@ def _observe(context: IssueContext, server: Service, database: Database) -> Obse
     reports = () if context.task_reports is None else context.task_reports.list_reports(server, context.now)
     managers = (state.nodes.get(each.node_id) for each in (() if raft is None else raft.members))
     names = enumerate(definitions.list_member_volumes(database.instance), 1)
-    volumes = {slot: state.find_pinned_volume(VolumeKey(engine="", name=name)) for slot, name in names}
+    volumes = {slot: stored.find_volume(state, name) for slot, name in names}
     return Observation(
         now=context.now,
         tasks=tuple(state.tasks_of_service(server.id).values()),

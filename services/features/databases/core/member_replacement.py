@@ -111,7 +111,7 @@ class MemberReplacementLoop:
 
     def _find_spare_node(self, view: PlannerView, server: Service, copies: Sequence[LocalVolume]) -> NodeId | None:
         """Return a node that the scheduler accepts, and that is known to have no copy of the volume."""
-        pinned = (view.find_pinned_volume(VolumeKey(engine="", name=each)) for each in self._volumes[server.id])
+        pinned = (stored.find_volume(view, each) for each in self._volumes[server.id])
         taken = {each.node_id for each in (*copies, *pinned) if each is not None}
         taken.update(list_avoided_nodes(view, server.id, server.spec_version))
         free = [each for each in view.nodes if each not in taken and self._pinning.has_report_from(each)]

@@ -15,8 +15,9 @@ from swarmbus.features.databases.core import definitions, label_records
 from swarmbus.features.databases.objects import DATABASES_KIND
 from swarmbus.features.databases.records import Database, DatabaseRecord, Status
 from swarmbus.kit.model.ids import ResourceId
-from swarmbus.kit.model.objects import Object, Resource, Service
+from swarmbus.kit.model.objects import LocalVolume, Object, Resource, Service
 from swarmbus.kit.model.ownership import get_owner_id
+from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.view import StoreView
 
 RECORDS: Final = RecordKind(
@@ -73,6 +74,11 @@ def find_archiver(view: StoreView, database: Database) -> Service | None:
     """Return the service that writes the archive of a database's current instance."""
     found = view.find_service_by_name(definitions.get_archiver_name(database.name))
     return found if found is not None and definitions.writes_archive(found, database) else None
+
+
+def find_volume(view: StoreView, name: str) -> LocalVolume | None:
+    """Return the pinned copy of a database's volume."""
+    return view.find_pinned_volume(VolumeKey(engine="", name=name))
 
 
 def _read(
