@@ -17,14 +17,14 @@ def describe_unfinished(database: Database, databases: Iterable[Database]) -> st
         return ""
     other = shlex.quote(pending.other)
     match pending.operation:
-        # Valkey starts over, so it needs flags that the mark doesn't record, such as --from.
-        case Operation.RESTORE | Operation.FORK if database.engine is Engine.VALKEY:
-            return f"{name} is an unfinished {pending.operation} of {other}: if its command has exited, run it again"
         case Operation.RESTORE | Operation.FORK:
             flags = {"--as": name, "--at": pending.at, "--instance": pending.instance}
             given = "".join(f" {flag} {shlex.quote(value)}" for flag, value in flags.items() if value)
-            command = f"swarmctl db {pending.operation} {other}{given}"
-            return f"{name} is an unfinished {pending.operation} of {other}: if its command has exited, run `{command}`"
+            # Valkey starts over, so it needs flags that the mark doesn't record, such as --from.
+            command = (
+                "it again" if database.engine is Engine.VALKEY else f"`swarmctl db {pending.operation} {other}{given}`"
+            )
+            return f"{name} is an unfinished {pending.operation} of {other}: if its command has exited, run {command}"
         case Operation.PROMOTE:
             command = f"swarmctl db promote {name} --replace {other}"
             return f"the promotion of {name} is unfinished: run `{command}`" if database.is_stopped else ""
