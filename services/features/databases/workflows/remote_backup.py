@@ -87,7 +87,7 @@ async def probe_destination(context: Context, database: Database, existing: Data
         return
     if outage := describe_destination_outage(remote.to, await context.list_nodes()):
         raise FailedPrecondition(f"cannot back up to {remote.to}: {outage}")
-    image = await ensure_restic(context, database.engine, database.instance.major_version)
+    image = await upload_job_runtime(context, database)
     had_key = bool(await context.client.secrets.list(Filters(names=(records.KEY,))))
     source = await repositories.open_repository(
         context, name_repository(database.name), remote.to, remote.secrets, creates_key=True, image=image
@@ -328,7 +328,7 @@ async def _apply_job(
             image = image or await ensure_job_image(context, database, stored.job)
             change = partial(_update_policy, database=database, tags=tags, image=image)
             return (await policies.update_policy(context, stored.job, change)).job
-    image = image or await ensure_restic(context, database.engine, database.instance.major_version)
+    image = image or await upload_job_runtime(context, database)
     policy = replace(build_policy(database, tags), image=image, keep=destinations.parse_retention(RETENTION))
     source = await repositories.open_repository(context, policy.repository, remote.to, remote.secrets, creates_key=True)
     is_on_node = len(source.where) > 1
