@@ -17,6 +17,7 @@ from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.inheritance import describe_differences
 from swarmbus.features.databases.records import Database, Instance
 from swarmbus.features.databases.workflows import lifecycle, operations, remote_backup, removal
+from swarmbus.features.databases.workflows.changes import Creation
 from swarmbus.features.databases.workflows.differences import inspect_copy
 from swarmbus.features.databases.workflows.management import finish_change, parse_engine, set_stopped
 from swarmbus.features.databases.workflows.removal import drop_log_hint
@@ -37,10 +38,6 @@ from swarmbus.operations.stored.kinds import Journal, OperationKind
 from swarmbus.operations.stored.submission import run_operation
 
 
-class Adoption(operations.Prepared, frozen=True, kw_only=True):
-    database: Database
-
-
 async def adopt_volume(context: Context, volume: str, name: str, engine: str, stack: str, *, confine: bool) -> None:
     """Start a database with the data and the archive of an instance that belongs to none. Raises a SwarmError."""
     if not await context.is_admin():
@@ -57,14 +54,14 @@ async def adopt_volume(context: Context, volume: str, name: str, engine: str, st
     new = replace(new, instance=instance, is_confined=confine, has_network=new.has_network or confine)
     if (existing := await lifecycle.find_database(context, name)) is None:
         images = await operations.upload_images(context, new)
-        await run_operation(context, ADOPTION, Adoption(database=new, images=images))
+        await run_operation(context, ADOPTION, Creation(database=new, images=images))
     elif existing.instance == instance:
         await finish_change(context, await set_stopped(context, name, is_stopped=False))
     else:
         raise AlreadyExists(f"database {name} already exists")
 
 
-async def _adopt(context: Context, adoption: Adoption, journal: Journal[None]) -> None:
+async def _adopt(context: Context, adoption: Creation, journal: Journal[None]) -> None:
     new = adoption.database
     if not journal.step:
         await _claim_volumes(context, new)
@@ -91,12 +88,12 @@ async def _adopt(context: Context, adoption: Adoption, journal: Journal[None]) -
         await finish_change(context, new)
 
 
-async def _undo(context: Context, adoption: Adoption, journal: Journal[None]) -> None:
+async def _undo(context: Context, adoption: Creation, journal: Journal[None]) -> None:
     if journal.step:
         await removal.discard_database(context, adoption.database, keep_volumes=True)
 
 
-def _describe(adoption: Adoption) -> OperationScope:
+def _describe(adoption: Creation) -> OperationScope:
     new = adoption.database
     title = f"adoption of volume {new.instance.data_volume} as database {new.name}"
     return OperationScope(title=title, subjects=(new.name,), stack=new.stack, timeout_s=operations.COPY_TIMEOUT_S)
@@ -104,7 +101,7 @@ def _describe(adoption: Adoption) -> OperationScope:
 
 ADOPTION: Final = OperationKind(
     name="database.adopt",
-    arguments=Adoption,
+    arguments=Creation,
     checkpoint=type(None),
     result=type(None),
     describe=_describe,
