@@ -37,7 +37,7 @@ from swarmbus.features.volume_backups.workflows.cluster_copies import (
 from swarmbus.features.volume_backups.workflows.repositories import BackupRepository, open_reader
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.storage.local_volumes import NODE_ENGINE_NAME, VolumeKey
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task
@@ -107,7 +107,7 @@ async def find_copies(
         found.update({each: repository for each in copies if is_own or is_same_instance(each.tags.volume, volume)})
         return any(each.tags.volume == volume for each in copies)
 
-    names = filter(None, (database.name, get_former_name(database)))
+    names = list(filter(None, (database.name, get_former_name(database))))
     for source, known_as in product(await fetch_cluster_sources(context), names):
         try:
             if await add_copies(open_cluster_repository(source, known_as), source.until) and only_latest:
@@ -116,7 +116,7 @@ async def find_copies(
             failure = error
             break
     has_cluster_copy = any(each.tags.volume == volume for each in found)
-    for repository in await _list_repositories(context, database, await context.list_nodes()):
+    for repository in await _list_repositories(context, database, names):
         is_current = job is not None and repository.source == jobs.get_job_repository(job)
         try:
             if await add_copies(repository) and only_latest and is_current:
@@ -156,16 +156,16 @@ def get_former_name(database: Database) -> str:
     return "" if any(find_name_problems(database.former_name, "")) else database.former_name
 
 
-async def _list_repositories(context: Context, database: Database, nodes: Sequence[Node]) -> list[Repository]:
+async def _list_repositories(context: Context, database: Database, names: Sequence[str]) -> list[Repository]:
     """Return the repositories that may have a database's snapshots, starting with that of its job."""
     services, found = await context.client.services.list(), dict[tuple[str, str], Repository]()
     kinds = (classify_system_task(each.spec) for each in services if database.engine is Engine.VALKEY)
     stores = {x.node_id for x in kinds if isinstance(x, BackupStore) and x.path == destinations.STORE_VOLUME}
-    for name in filter(None, (database.name, get_former_name(database))):
+    for name in names:
         for stored in reversed(await remote_backup.fetch_policies(context, name)):
             to, image = stored.policy.to, await remote_backup.ensure_job_image(context, database, stored.job)
             found.setdefault((name, to), Repository(to, jobs.get_job_repository(stored.job), image))
-        for store in (remote_backup.name_store(each) for each in nodes if each.id in stores):
+        for store in (remote_backup.name_store(each) for each in await context.list_nodes() if each.id in stores):
             if (name, store.to) not in found:
                 found[name, store.to] = await open_repository(context, name, store, Engine.VALKEY)
     return list(found.values())
