@@ -26,7 +26,6 @@ from swarmbus.kit.errors import (
     FailedPrecondition,
     InvalidArgument,
     NotFound,
-    PermissionDenied,
 )
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.extensions import RESTORED_HOSTS_KIND
@@ -40,8 +39,7 @@ from swarmbus.operations.stored.submission import run_operation
 
 async def adopt_volume(context: Context, volume: str, name: str, engine: str, stack: str, *, confine: bool) -> None:
     """Start a database with the data and the archive of an instance that belongs to none. Raises a SwarmError."""
-    if not await context.is_admin():
-        raise PermissionDenied("only admins can adopt a volume: ask an admin")
+    await context.require_admin("adopt a volume")
     await operations.check_idle(context, name)
     new = await lifecycle.new_database(context, name, *parse_engine(engine), stack=stack)
     await _check_not_member(context, volume, name)

@@ -18,7 +18,7 @@ from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.runtimes.catalog import Lock, choose_lock, get_main_versions, is_newer, read_lock
 from swarmbus.features.databases.runtimes.requirements import resolve_engine
 from swarmbus.features.databases.workflows.runtimes import fetch_stored_locks, name_stored_lock
-from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound, PermissionDenied
+from swarmbus.kit.errors import AlreadyExists, FailedPrecondition, NotFound
 from swarmbus.kit.model.extensions import ExtensionSpec, ResourceSpec
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.operations.context import Context
@@ -84,8 +84,8 @@ async def reset_locks(
 
 async def _check_role(context: Context, is_dry_run: bool) -> None:
     """Fail before the slow steps. The gateway enforces this."""
-    if not is_dry_run and not await context.is_admin():
-        raise PermissionDenied("only admins can choose the packages of the engines: ask an admin")
+    if not is_dry_run:
+        await context.require_admin("choose the packages of the engines")
 
 
 def _is_downgrade(engine: Engine, old: LockedRuntime, new: LockedRuntime) -> bool:

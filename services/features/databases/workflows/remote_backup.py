@@ -42,7 +42,7 @@ from swarmbus.features.volume_backups.system_tasks import get_backup
 from swarmbus.features.volume_backups.workflows import policies, repositories
 from swarmbus.features.volume_backups.workflows.backup import wait_for_run
 from swarmbus.features.volume_backups.workflows.repositories import open_reader
-from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, PermissionDenied, SwarmError
+from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service, format_node_name
@@ -68,8 +68,7 @@ _DESTINATION_HINT: Final = "use s3://BUCKET/PATH, s3://HOST/BUCKET, or sftp://US
 
 async def check_remote_backup(context: Context, remote: RemoteBackup, path: str = "--backup-to") -> None:
     """Raise a SwarmError if the user can't use a destination. Call this before anything is created."""
-    if not await context.is_admin():
-        raise PermissionDenied("only admins can use a remote backup destination: ask an admin")
+    await context.require_admin("use a remote backup destination")
     try:
         destinations.parse_destination(remote.to, path)
     except InvalidArgument:

@@ -43,7 +43,6 @@ from swarmbus.kit.errors import (
     FailedPrecondition,
     InvalidArgument,
     NotFound,
-    PermissionDenied,
     SwarmError,
 )
 from swarmbus.kit.model.text import format_names
@@ -154,7 +153,7 @@ async def wait_for_first_copy(context: Context, timeout_s: float | None) -> Back
 
 async def disable_backups(context: Context) -> Settings | None:
     """Stop the backups, and return their settings, or None if they weren't enabled. The keys and the copies remain."""
-    await _require_admin(context, "disable")
+    await context.require_admin("disable cluster backups")
     known = await fetch_settings(context)
     if known is None or known.mode not in {Mode.ENABLED, Mode.RESTORED}:
         return None
@@ -172,14 +171,9 @@ def _parse_destination(text: str) -> str:
     raise InvalidArgument.at("DESTINATION", "must be S3 or SFTP storage outside the cluster", text, _DESTINATION_HINT)
 
 
-async def _require_admin(context: Context, verb: str) -> None:
-    if not await context.is_admin():
-        raise PermissionDenied(f"only admins can {verb} cluster backups: ask an admin")
-
-
 async def _check_cluster(context: Context) -> Settings | None:
     """Return the current settings. Raises a SwarmError if backups can't be enabled."""
-    await _require_admin(context, "enable")
+    await context.require_admin("enable cluster backups")
     known = await fetch_settings(context)
     if known is not None and known.mode is Mode.RECOVERING:
         raise FailedPrecondition(
