@@ -12,6 +12,7 @@ from swarmbus.dispatcher.core.base.volume_protection import VolumeOwner
 from swarmbus.dispatcher.core.health.context import IssueContext, build_service_issue
 from swarmbus.features.databases.core import definitions, label_records, stored
 from swarmbus.features.databases.core.archiver_moves import find_archive_issues, suggest_archive_recovery
+from swarmbus.features.databases.core.history import get_backed_up_volume
 from swarmbus.features.databases.core.lost_data import is_data_lost, suggest_replacement
 from swarmbus.features.databases.core.member_issues import find_member_issues
 from swarmbus.features.databases.core.member_replacement import has_other_primary, is_dispensable
@@ -20,11 +21,12 @@ from swarmbus.features.databases.core.report_remedies import build_report_remedi
 from swarmbus.features.databases.core.restarts import find_restart_issue
 from swarmbus.features.databases.core.unfinished import describe_unfinished
 from swarmbus.features.databases.records import MEMBER_LABEL, MEMBERS, Database, DatabaseRecord, Engine, Operation
+from swarmbus.features.volume_backups.core.stored_policies import list_policies
+from swarmbus.features.volume_backups.policies import BackupPolicy
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.liveness import is_node_up
 from swarmbus.kit.model.objects import LocalVolume, Service
 from swarmbus.kit.model.paused_activities import Activity, is_paused
-from swarmbus.kit.model.specs import ReplicatedJob
 from swarmbus.kit.model.status.health_summary import BAD, WARN
 from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, suggest, swarmctl
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, is_background_copy
@@ -232,19 +234,12 @@ def _has_live_task(context: IssueContext, service: Service) -> bool:
     return any(not x.status.state.terminal and x.node_id and x.node_id not in context.failed_nodes for x in tasks)
 
 
-def _list_backed_up_volumes(context: IssueContext) -> frozenset[str]:
-    specs = (each.spec for each in context.view.services.values())
-    scheduled = (each for each in specs if isinstance(each.mode, ReplicatedJob) and each.mode.schedule)
-    return frozenset(x.task.copies.name for x in scheduled if x.task.copies and not is_background_copy(x.task))
-
-
-def _list_cluster_copies(context: IssueContext) -> frozenset[str]:
-    templates = (each.spec.task for each in context.view.services.values())
-    return frozenset(each.copies.name for each in templates if each.copies and is_background_copy(each))
+def _list_policies(context: IssueContext) -> Sequence[BackupPolicy]:
+    return [each.policy for each in list_policies(context.view)]
 
 
 def _find_missing_job(context: IssueContext, server: Service, database: Database) -> Iterator[Issue]:
-    name, instance = database.name, database.instance
+    name = database.name
     if (
         database.is_temporary
         or database.is_stopped
@@ -253,10 +248,9 @@ def _find_missing_job(context: IssueContext, server: Service, database: Database
         return
     if is_paused(context.view.cluster, Activity.BACKUPS):
         return
-    if database.remote_backup is None and instance.data_volume in context.compute_once(_list_cluster_copies):
-        return
-    if (instance.archive_volume or instance.data_volume) not in context.compute_once(_list_backed_up_volumes):
-        lack = "has no remote copy" if instance.archive_volume else "is not backed up"
+    own = (each for each in context.compute_once(_list_policies) if each.copy.name == get_backed_up_volume(database))
+    if not any(database.remote_backup is None if each.is_cluster else each.schedule for each in own):
+        lack = "has no remote copy" if definitions.has_archiver(database) else "is not backed up"
         text, remedy = (
             f"database {name} {lack}, because it has no backup job",
             suggest("as an admin, run ", swarmctl("db backup", name)),
