@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions, history, stored
 from swarmbus.features.databases.core.remote_copies import build_copy_tags, build_policy
-from swarmbus.features.databases.records import Database, Engine, Operation
+from swarmbus.features.databases.records import Database, DatabaseRecord, Engine, Operation
 from swarmbus.features.volume_backups.core import cluster_jobs
 from swarmbus.features.volume_backups.core.cluster_coverage import STALE_GRACE_S, get_job_coverage
 from swarmbus.features.volume_backups.core.cluster_jobs import ItemCoverage
@@ -49,22 +49,21 @@ def list_claimed_volumes(objects: Sequence[Object], pinned: Iterable[VolumeKey])
     return (x for x in pinned if not x.engine and (definitions.get_archived_volume(x.name) or x.name) in owned)
 
 
-def _list_permanent(view: StoreView) -> list[tuple[Service, Database]]:
+def _list_permanent(view: StoreView) -> list[stored.StoredDatabase]:
     """Return the databases that need a copy. If two have one instance during a promotion, the older name counts."""
     expiring = {(each.group, each.stack) for each in filter(None, map(parse_expiry_record, view.configs.values()))}
-    servers = [(server, record.spec) for server, record in stored.list_stored(view) if not record.status.is_removing]
-    servers.sort(key=lambda pair: (pair[1].is_confined, pair[1].is_stopped, pair[0].meta.created_at, pair[0].id))
-    chosen: dict[str, tuple[Service, Database]] = {}
-    for server, database in servers:
+    found = [each for each in stored.list_stored(view) if not each.status.is_removing]
+    found.sort(key=lambda x: (x.database.is_confined, x.database.is_stopped, x.server.meta.created_at, x.server.id))
+    chosen: dict[str, stored.StoredDatabase] = {}
+    for each in found:
+        database = each.database
         is_expiring = database.expires_at is not None and (database.name, database.stack) in expiring
         if not (database.is_preview or is_expiring):
-            chosen.setdefault(database.instance.data_volume, (server, database))
-    return sorted(chosen.values(), key=lambda pair: pair[1].name)
+            chosen.setdefault(database.instance.data_volume, each)
+    return sorted(chosen.values(), key=lambda each: each.database.name)
 
 
-def _is_being_filled(view: StoreView, server: Service) -> bool:
-    record = stored.read_record(view, server)
-    assert record is not None, "the service is a database's server"
+def _is_being_filled(record: DatabaseRecord) -> bool:
     pending = record.spec.unfinished
     return record.status.origin is not None or (pending is not None and pending.operation is not Operation.PROMOTE)
 
@@ -73,16 +72,15 @@ def _has_own_source(view: StoreView, database: Database) -> bool:
     """Return whether the volume to copy is proven to be the database's. A server's spec has only its data volume."""
     if definitions.has_archiver(database) != (database.engine is Engine.POSTGRES):
         return False
-    if database.engine is Engine.VALKEY or not database.is_confined:
-        return True
-    archiver = view.find_service_by_name(definitions.get_archiver_name(database.name))
-    return archiver is not None and definitions.writes_archive(archiver, database)
+    is_trusted = database.engine is Engine.VALKEY or not database.is_confined
+    return is_trusted or stored.find_archiver(view, database) is not None
 
 
 def list_database_policies(view: StoreView) -> Iterator[BackupPolicy]:
     """Yield the defaults of the cluster jobs, without a destination. They must not depend on the time."""
-    for server, database in _list_permanent(view):
-        if _is_being_filled(view, server) or not _has_own_source(view, database):
+    for server, record in _list_permanent(view):
+        database = record.spec
+        if _is_being_filled(record) or not _has_own_source(view, database):
             continue
         terms = history.read_terms(database)
         # The server's ID outlasts promotions and recoveries, and unlike the first term, no operator can choose it.
@@ -98,12 +96,13 @@ def list_database_policies(view: StoreView) -> Iterator[BackupPolicy]:
 
 def list_database_coverage(view: StoreView, now: float) -> Iterator[ItemCoverage]:
     jobs = cluster_jobs.index_cluster_jobs(view)
-    for server, database in _list_permanent(view):
+    for server, record in _list_permanent(view):
+        database = record.spec
         job = jobs.get(VolumeKey(engine="", name=history.get_backed_up_volume(database)))
         item = get_job_coverage(view, job, _KIND, database.name, now)
         if job is not None and database.engine is Engine.POSTGRES:
             item = replace(item, as_of=latest_backup_time(job))
-        if (item.is_warning or not item.problem) and (problem := _describe_lag(view, server, database, job, now)):
+        if (item.is_warning or not item.problem) and (problem := _describe_lag(view, server, record, job, now)):
             remedy = suggest("to see the reason, run ", swarmctl("db inspect", database.name))
             if database.is_stopped:
                 remedy = suggest("run ", swarmctl("db start", database.name))
@@ -111,14 +110,14 @@ def list_database_coverage(view: StoreView, now: float) -> Iterator[ItemCoverage
         yield item
 
 
-def _describe_lag(view: StoreView, server: Service, database: Database, job: Service | None, now: float) -> str:
+def _describe_lag(view: StoreView, server: Service, record: DatabaseRecord, job: Service | None, now: float) -> str:
     """Return the reason that a database's copy lacks data although no run of its job has failed, or an empty string."""
-    name = database.name
+    database, name = record.spec, server.name
     if job is None:
         volume = stored.find_volume(view, history.get_backed_up_volume(database))
         if volume is not None and not volume.missing and _has_own_source(view, database):
             return ""
-        if _is_being_filled(view, server) or now < server.meta.updated_at + STALE_GRACE_S:
+        if _is_being_filled(record) or now < server.meta.updated_at + STALE_GRACE_S:
             return ""
         return f"database {name} is not copied: its {'archive' if database.engine is Engine.POSTGRES else 'volume'} is missing"
     if database.engine is Engine.VALKEY or not (as_of := latest_backup_time(job)):
