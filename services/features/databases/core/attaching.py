@@ -117,12 +117,12 @@ class StackAttachments(NamedTuple):
             reason = f"it does not belong to stack {self.stack}"
         else:
             return
-        error = PermissionDenied(f"database {request.name} can be attached only if an admin requested that: {reason}")
         arguments = f"{request.name} {request.service or self.stack}"
-        error.add_note(
-            f"as an admin, run `swarmctl db attach {arguments} --as {request.prefix}`, or `swarmctl db detach {arguments}`"
+        raise PermissionDenied(
+            f"database {request.name} can be attached only if an admin requested that: {reason}",
+            hint=f"as an admin, run `swarmctl db attach {arguments} --as {request.prefix}`, "
+            f"or `swarmctl db detach {arguments}`",
         )
-        raise error
 
     def _check_templates(self, request: AttachmentRequest, spec: ServiceSpec) -> None:
         """Reject a template that would let an operator set a variable such as ``LD_PRELOAD`` in an admin's service."""
@@ -137,16 +137,13 @@ class StackAttachments(NamedTuple):
         if privilege and unapproved:
             check_templates(request.templates)  # The error must not print control characters.
             names = ", ".join(each.partition("=")[0] for each in unapproved)
-            error = PermissionDenied(
-                f"service {name} {privilege}, so it can receive only variables that an admin set, unlike {names}"
-            )
             arguments = f"{request.name} {request.service or self.stack}"
             flags = " ".join(f"--env {shlex.quote(each)}" for each in unapproved)
-            error.add_note(
-                f"as an admin, review and run `swarmctl db attach {arguments} --as {request.prefix} {flags}`, "
-                f"or run `swarmctl db detach {arguments}`"
+            raise PermissionDenied(
+                f"service {name} {privilege}, so it can receive only variables that an admin set, unlike {names}",
+                hint=f"as an admin, review and run `swarmctl db attach {arguments} --as {request.prefix} {flags}`, "
+                f"or run `swarmctl db detach {arguments}`",
             )
-            raise error
 
 
 def to_link(request: AttachmentRequest) -> Attachment:
@@ -266,14 +263,12 @@ def _copy_attachment(spec: ServiceSpec, link: Attachment, current: ServiceSpec |
     uses = () if current is None or old is None else current.task.container.secrets
     secret = next((each for each in uses if old is not None and each.target.name == old.secret), None)
     if current is None or old is None or secret is None:
-        error = NotFound(f"database {link.name} not found, but {spec.annotations.name} would be attached to it")
+        hint = "`swarmctl db ls` lists the databases that you can use, and `swarmctl db detach` detaches one"
         if link.is_declared:
-            error.add_note("deploy a stack file that has the database, or one that does not depend on it")
-        else:
-            error.add_note(
-                "`swarmctl db ls` lists the databases that you can use, and `swarmctl db detach` detaches one"
-            )
-        raise error
+            hint = "deploy a stack file that has the database, or one that does not depend on it"
+        raise NotFound(
+            f"database {link.name} not found, but {spec.annotations.name} would be attached to it", hint=hint
+        )
     values = parse_assignments(reversed(current.task.container.env))
     variables = {name: values[name] for name in old.variables if name in values}
     network = old.network if any(each.target == old.network for each in current.task.networks) else ""

@@ -218,10 +218,10 @@ async def switch_over(context: Context, name: str, node: str | None = None) -> s
     await operations.check_idle(context, name)
     database = await lifecycle.get_database(context, name)
     if not database.instance.generation:
-        error = FailedPrecondition(f"cannot switch over {name}: it has no standby")
-        if definitions.has_archiver(database):
-            error.add_note(f"to make it highly available, run `swarmctl db update {name} --ha`")
-        raise error
+        hint = f"to make it highly available, run `swarmctl db update {name} --ha`"
+        raise FailedPrecondition(
+            f"cannot switch over {name}: it has no standby", hint=hint if definitions.has_archiver(database) else ""
+        )
     nodes = await context.fetch_nodes_by_id()
     await lifecycle.find_server_task(context, database)
     slot = 0

@@ -601,10 +601,10 @@ async def find_archiver_task(context: Context, database: Database) -> Task:
     if archiver is not None and specs.LOST_ARCHIVE_CONSTRAINT in archiver.spec.task.placement.constraints:
         outage = "the node with its archive was removed"
     if outage and not database.is_stopped:
-        error = FailedPrecondition(f"database {database.name} has no running archiver, because {outage}")
-        name = get_archiver_name(database.name)
-        error.add_note(f"try again when the archiver has returned or has moved: see `swarmctl why {name}`")
-        raise error
+        raise FailedPrecondition(
+            f"database {database.name} has no running archiver, because {outage}",
+            hint=f"try again when the archiver has returned or has moved: see `swarmctl why {get_archiver_name(database.name)}`",
+        )
     return await _find_running_task(context, database, archiver)
 
 

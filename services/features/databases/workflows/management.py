@@ -334,16 +334,15 @@ async def check_settings(
     pinned = {volume: await lifecycle.find_volume_node(context, volume) for volume in volumes}
     for volume in (each for each in volumes if pinned[each] not in {None, *(node.id for node in suitable)}):
         target = next((each for each in suitable if each.id not in pinned.values()), suitable[0])
-        error = FailedPrecondition(
-            f"the constraints exclude the node that has the data of {database.name}, which would stop it"
-        )
         clear = (
             f"`swarmctl db update {database.name} --constraint ''`, and then "
             if existing and existing.constraints
             else ""
         )
-        error.add_note(f"to move the data first, run {clear}`swarmctl volume mv {volume} {target.name}`")
-        raise error
+        raise FailedPrecondition(
+            f"the constraints exclude the node that has the data of {database.name}, which would stop it",
+            hint=f"to move the data first, run {clear}`swarmctl volume mv {volume} {target.name}`",
+        )
 
 
 # -- the Python API

@@ -232,10 +232,11 @@ async def _find_copies(search: _Search, source: Database, *, has_archive: bool) 
         return
     is_unchecked = has_archive and request.at is not None and source.remote_backup and await context.is_operator()
     if is_unchecked and await downloads.has_other_branch(context, current):
-        error = FailedPrecondition(f"cannot restore {source.name}: its remote copy has data that its archive lacks")
         command = _format_command(request, Choice(f"{current}@{selection.LOCAL}", request.at, ""))
-        error.add_note(f"ask an admin, who can read the remote copy, or use the archive anyway with `{command}`")
-        raise error
+        raise FailedPrecondition(
+            f"cannot restore {source.name}: its remote copy has data that its archive lacks",
+            hint=f"ask an admin, who can read the remote copy, or use the archive anyway with `{command}`",
+        )
     try:
         if has_archive and current in search.owners and not await remote_backup.reveal_branch(context, source):
             search.unchecked = current
