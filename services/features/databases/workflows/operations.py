@@ -20,6 +20,7 @@ from swarmbus.kit.errors import Conflict, FailedPrecondition, SwarmError
 from swarmbus.kit.model.status.transient import is_lasting
 from swarmbus.kit.model.stored_operations import StoredOperation, encode_value
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 from swarmbus.operations.stored.kinds import HELD_SUBJECTS, CheckpointT, Journal, ResultT
 
@@ -86,14 +87,15 @@ async def find_active(context: Context, *names: str) -> StoredOperation | None:
 
 async def check_idle(context: Context, name: str) -> None:
     """Raise FailedPrecondition if an operation is changing a database. A creation is brief, so this waits for it."""
-    deadline = context.clock.monotonic() + 2 * lifecycle.PLACEMENT_WAIT_S
-    while active := await find_active(context, name):
-        if active.kind != CREATION_KIND or context.clock.monotonic() > deadline:
-            error = FailedPrecondition(f"database {name} is busy: the {active.scope.title} is in progress")
-            wait, cancel = active.format_command("wait"), active.format_command("cancel")
-            error.add_note(f"follow it with {wait}, or undo it with {cancel}")
-            raise error
-        await asyncio.sleep(5 * lifecycle.POLL_S)
+    active = None
+    async for _ in Poll(context.clock, 2 * lifecycle.PLACEMENT_WAIT_S, 5 * lifecycle.POLL_S):
+        if (active := await find_active(context, name)) is None or active.kind != CREATION_KIND:
+            break
+    if active is not None:
+        raise FailedPrecondition(
+            f"database {name} is busy: the {active.scope.title} is in progress",
+            hint=f"follow it with {active.format_command('wait')}, or undo it with {active.format_command('cancel')}",
+        )
 
 
 async def get_confirmed(context: Context, name: str, data_volume: str) -> Database:
