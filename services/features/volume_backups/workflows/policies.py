@@ -50,8 +50,8 @@ async def _send(context: Context, request: UpdatePolicyRequest) -> Service:
     return reply.service if isinstance(reply, ServiceReply) else await context.client.services.get(request.name)
 
 
-async def choose_job_name(context: Context, subject: str) -> str:
-    return choose_unused_service_name(await context.client.services.list(), build_service_name("backup", subject))
+async def choose_job_name(context: Context, subject: str, verb: str = "backup") -> str:
+    return choose_unused_service_name(await context.client.services.list(), build_service_name(verb, subject))
 
 
 async def create_policy(context: Context, subject: str, policy: BackupPolicy) -> Service:

@@ -47,6 +47,7 @@ from swarmbus.features.volume_backups.workflows.backup import (
     wait_for_run,
 )
 from swarmbus.features.volume_backups.workflows.cluster_copies import fetch_cluster_sources
+from swarmbus.features.volume_backups.workflows.policies import choose_job_name
 from swarmbus.features.volume_backups.workflows.repositories import BackupRepository, open_repository
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import Filters
@@ -329,15 +330,14 @@ async def start_restore(
     env: Mapping[str, str],
 ) -> Service:
     """Create the job that restores a backup as the volume ``key``, replacing any earlier job for that volume."""
-    services = context.client.services
     # This also removes a failed earlier restore job, which was left in the cluster so that its logs could be read.
     await system_services.cancel_moves_and_restores(context, key)
-    name = system_services.choose_unused_service_name(
-        await services.list(), system_services.build_service_name("restore", key.name)
-    )
+    name = await choose_job_name(context, key.name, "restore")
     env = {**env, SELECTION: msgspec.json.encode(request.selection).decode()}
     args = (*args, f"{CHECK_DATABASES}={request.contents}") if request.contents else args
-    return await services.create(jobs.build_restore_job_spec(name, key, request.source, args, constraints, env))
+    return await context.client.services.create(
+        jobs.build_restore_job_spec(name, key, request.source, args, constraints, env)
+    )
 
 
 async def finish_restore(context: Context, request: BackupSelection, job: Service) -> RestoredSnapshot:
