@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from swarmbus.features.databases.core.declarations import NOUN, DeclaredDatabase, parse_prefix
+from swarmbus.features.databases.core.declarations import NOUN, DeclaredDatabase, parse_declared_engine, parse_prefix
 from swarmbus.features.databases.core.extensions import ALLOWED_EXTENSIONS
 from swarmbus.features.databases.core.logins import parse_access
 from swarmbus.features.databases.core.settings import find_setting_problems, normalize_locale
@@ -65,7 +65,7 @@ def read_database_entry(entry: YamlElement) -> DeclaredDatabase:
     fields = element.as_mapping(KEYS, _UNSUPPORTED) if element.is_mapping else {"engine": element}
     if "engine" not in fields:
         element.add_error("must specify an engine", hint="add engine: postgres, or engine: valkey")
-    engine, major_version = scalars.parse_field(fields, "engine", _parse_engine, (Engine.POSTGRES, 0))
+    engine, major_version = scalars.parse_field(fields, "engine", parse_declared_engine, (Engine.POSTGRES, 0))
     backup = fields["backup"].as_mapping(BACKUP_KEYS) if "backup" in fields else {}
     is_highly_available = scalars.parse_field(fields, "ha", parse_bool, False) if "ha" in fields else None
     if engine is not Engine.POSTGRES:
@@ -153,20 +153,6 @@ def _read_remote_backup(fields: Mapping[str, YamlElement]) -> RemoteBackup | Non
         return None
     secrets = fields["secrets"].as_mapping() if "secrets" in fields else {}
     return RemoteBackup(to=fields["to"].as_text(), secrets={name: each.as_text() for name, each in secrets.items()})
-
-
-def _parse_engine(text: str, path: str) -> tuple[Engine, int]:
-    """Return the engine and its major version, which is 0 if the text has none."""
-    name, colon, version = text.partition(":")
-    if name not in set(Engine):
-        similar = {"redis": "use valkey, which is compatible with Redis"}.get(name) or did_you_mean(name, [*Engine])
-        raise InvalidArgument.at(
-            path, "is not a supported engine", text or "nothing", similar or "use postgres or valkey"
-        )
-    if colon and not re.fullmatch(r"[1-9][0-9]{0,2}", version):
-        hint = "write only the major version, as in postgres:18; swarmbus chooses the minor version"
-        raise InvalidArgument.at(path, "has an invalid version", text, hint)
-    return Engine(name), int(version or 0)
 
 
 def _parse_days(text: str, path: str) -> int:

@@ -13,6 +13,7 @@ from swarmbus.features.databases.core.settings import START_SETTINGS
 from swarmbus.features.databases.records import Access, Database, Engine, RemoteBackup
 from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.value import Value
+from swarmbus.spec.suggestions import did_you_mean
 
 NOUN: Final = "database"
 """The type of object in plans and attachments."""
@@ -37,6 +38,20 @@ class DeclaredDatabase(Value, frozen=True, kw_only=True):
     roles: dict[str, Access] | None = None
     settings: dict[str, str] | None = None
     locale: str | None = None
+
+
+def parse_declared_engine(text: str, path: str) -> tuple[Engine, int]:
+    """Return the engine and its major version, which is 0 if the text has none. Raises InvalidArgument."""
+    name, colon, version = text.partition(":")
+    if name not in set(Engine):
+        similar = {"redis": "use valkey, which is compatible with Redis"}.get(name) or did_you_mean(name, [*Engine])
+        raise InvalidArgument.at(
+            path, "is not a supported engine", text or "nothing", similar or "use postgres or valkey"
+        )
+    if colon and not re.fullmatch(r"[1-9][0-9]{0,2}", version):
+        hint = "write only the major version, as in postgres:18; swarmbus chooses the minor version"
+        raise InvalidArgument.at(path, "has an invalid version", text, hint)
+    return Engine(name), int(version or 0)
 
 
 def parse_prefix(text: str, path: str) -> str:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from swarmbus.client.client import Client
 from swarmbus.features.databases.core import definitions, specs
+from swarmbus.features.databases.core.declarations import parse_declared_engine
 from swarmbus.features.databases.core.logins import build_roles
 from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.core.settings import normalize_locale
@@ -35,7 +36,6 @@ from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfie
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.stored.kinds import report_warning
 
-_ENGINE_NAMES: Final = {"postgres": Engine.POSTGRES, "postgresql": Engine.POSTGRES, "valkey": Engine.VALKEY}
 _READ_PASSWORD: Final = (
     "/bin/sh",
     "-c",
@@ -88,14 +88,9 @@ class Settings(Value, frozen=True, kw_only=True):
 
 
 def parse_engine(text: str, path: str = "engine") -> tuple[Engine, int | None]:
-    """Parse ``ENGINE[:MAJOR]``. Raises InvalidArgument."""
-    name, colon, version = text.lower().partition(":")
-    if name not in _ENGINE_NAMES:
-        hint = "use valkey, which is compatible with Redis" if name == "redis" else ""
-        raise InvalidArgument.at(path, "must be postgres or valkey", text, hint)
-    if colon and not (version.isascii() and version.isdecimal() and len(version) < 4):
-        raise InvalidArgument.at(path, "must have only a major version", text, "for example, postgres:18")
-    return _ENGINE_NAMES[name], int(version) if colon else None
+    """Parse ``ENGINE[:MAJOR]``. Unlike a stack file, a command accepts any case, and the name ``postgresql``."""
+    engine, major_version = parse_declared_engine(text.lower().replace("postgresql", Engine.POSTGRES), path)
+    return engine, major_version or None
 
 
 async def run_creation(
