@@ -50,9 +50,8 @@ from swarmbus.features.databases.task_contract import (
     PROGRAM,
     READY_FILE,
     RUN_DIRECTORY,
-    SETTINGS_VARIABLE,
     SOURCE_VARIABLE,
-    ArchiverSettings,
+    ArchiverInput,
     ArchiveSummary,
     Program,
 )
@@ -143,8 +142,8 @@ class Bench:
 
     def time_in_archiver(self, name: str, script: str) -> float:
         """Return the time of a shell script that has the archiver's runtime and login."""
-        printed = self.run("exec", f"{name}-archiver", "--", "printenv", SETTINGS_VARIABLE)
-        settings = msgspec.json.decode(printed, type=ArchiverSettings)
+        printed = self.run("exec", f"{name}-archiver", "--", "sh", "-c", 'cat "$SWARMBUS_INPUT"')
+        settings = msgspec.json.decode(printed, type=ArchiverInput).settings
         prologue = (
             f"export PGHOST={settings.host} PGPORT={settings.port} PGUSER={ARCHIVER_ROLE}; "
             f'export PGPASSWORD="$(cat "$SWARMBUS_SECRETS_DIR"/{ARCHIVER_PASSWORD_FILE})"; '

@@ -37,11 +37,13 @@ from swarmbus.agent.core.task_bundle import Payload, PayloadKind, TaskBundle
 from swarmbus.agent.drivers.api import Rejected
 from swarmbus.kit.model.specs import FileTarget
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
+from swarmbus.kit.model.workloads.task_input import encode_input
 from swarmbus.kit.runtime.files import write_atomic
 
 SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 - the directories below it are private to the agent
 SECRETS_VARIABLE: Final = "SWARMBUS_SECRETS_DIR"
 CONFIGS_VARIABLE: Final = "SWARMBUS_CONFIGS_DIR"
+INPUT_FILE: Final = "input.json"
 VARIABLE_BYTES_MAX: Final = (32 << 12) - 1
 """The kernel's limit on the size of one environment variable."""
 CONTAINER_SOCKET_PATH: Final = Path("/run/swarmbus-task/task.sock")
@@ -221,7 +223,7 @@ def _write_task_file(path: Path, target: FileTarget, data: bytes) -> None:
 
 
 def files_by_name(bundle: TaskBundle, numbers: Mapping[str, int]) -> Iterator[TaskFile]:
-    """Yield the files as a process sees them: ``secrets/<name>`` and ``configs/<name>``.
+    """Yield the files as a process sees them: ``secrets/<name>``, ``configs/<name>``, and its input.
 
     Raises Rejected for a name that points outside those directories.
     """
@@ -230,6 +232,9 @@ def files_by_name(bundle: TaskBundle, numbers: Mapping[str, int]) -> Iterator[Ta
         if Path(name).is_absolute() or ".." in Path(name).parts:
             raise Rejected(f"file name {name!r}: a process's secrets and configs must be inside their own directory")
         yield TaskFile(f"{payload.kind}s/{name}", payload, substitute_ports_in_bytes(payload.data, numbers))
+    if (data := encode_input(bundle.spec.task.driver_options)) != b"{}":
+        target = FileTarget(name=INPUT_FILE)
+        yield TaskFile(INPUT_FILE, Payload(kind=PayloadKind.CONFIG, target=target, data=data, sensitive=False), data)
 
 
 def files_by_index(bundle: TaskBundle, numbers: Mapping[str, int]) -> Iterator[TaskFile]:

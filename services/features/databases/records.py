@@ -20,10 +20,6 @@ from swarmbus.kit.model.value import Value
 
 MEMBER_LABEL: Final = "swarmbus.database.name"
 """The label of each of a database's objects, with the database's name."""
-ORIGIN_LABEL: Final = "swarmbus.database.origin"
-"""The label through which a server's next task gets its ``Origin`` as JSON. Removing it restarts no task."""
-CONFIGURATION_LABEL: Final = "swarmbus.database.configuration"
-"""The label through which a server's next task gets its ``Configuration`` as JSON."""
 FIRST_NODE_LABEL: Final = "swarmbus.database.first-node"
 """The label of a server or an archiver whose last constraint, which is the label's value, is the leader's own."""
 ADMIN_LABEL: Final = "swarmbus.database.by-admin"

@@ -13,20 +13,18 @@ from swarmbus.features.databases.core.label_records import REMOVING_LABEL
 from swarmbus.features.databases.objects import DEFINITION_LABEL, REMOTE_BACKUP_LABEL
 from swarmbus.features.databases.records import (
     ADMIN_LABEL,
-    CONFIGURATION_LABEL,
     FIRST_NODE_LABEL,
     MEMBER_LABEL,
-    ORIGIN_LABEL,
 )
+from swarmbus.kit.model.previous_release.database_variables import LABELS
 
 _MEMBERS: Final = (LabeledObjectType.SERVICE, LabeledObjectType.SECRET, LabeledObjectType.NETWORK)
 
 PART: Final = RulesPart(
     # The leader sets these labels in an operator's name. On any other service, they grant nothing.
     reserved_labels={
-        **dict.fromkeys((DEFINITION_LABEL, FIRST_NODE_LABEL, ORIGIN_LABEL, REMOVING_LABEL), ON_SERVICES),
+        **dict.fromkeys((DEFINITION_LABEL, FIRST_NODE_LABEL, REMOVING_LABEL, *LABELS.values()), ON_SERVICES),
         MEMBER_LABEL: LabelPermissions(set_on=_MEMBERS, removable=True),
-        CONFIGURATION_LABEL: ON_SERVICES,
         ADMIN_LABEL: REMOVABLE,
         REMOTE_BACKUP_LABEL: ADMINS_ONLY,
     },

@@ -10,19 +10,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmbus.features.databases.records import HISTORY_DAYS, Configuration, Engine
+from swarmbus.features.databases.records import HISTORY_DAYS, Configuration, Engine, Origin
 from swarmbus.kit.model.specs import HealthCheck
 from swarmbus.kit.model.value import Value
 
 PROGRAM: Final = ("swarmctl", "db", "task")
 """The start of each program's command. The next argument is a ``Program``."""
 
-SETTINGS_VARIABLE: Final = "SWARMBUS_DATABASE"
-"""Has ``ServerSettings`` or ``ArchiverSettings`` as JSON."""
-ORIGIN_VARIABLE: Final = "SWARMBUS_DATABASE_ORIGIN"
-"""Has the server's ``Origin`` as JSON. It is empty or unset if the data must exist."""
-CONFIGURATION_VARIABLE: Final = "SWARMBUS_DATABASE_CONFIGURATION"
-"""Has the ``Configuration`` with which a server's task was created, as JSON. It is empty or unset for the default."""
 DATA_VARIABLE: Final = "SWARMBUS_DATABASE_DATA"
 """The path of the server's volume."""
 ARCHIVE_VARIABLE: Final = "SWARMBUS_DATABASE_ARCHIVE"
@@ -178,6 +172,16 @@ class ServerSettings(Value, frozen=True, kw_only=True):
     """The user's settings that the engine reads only when it starts."""
 
 
+class ServerInput(Value, frozen=True, kw_only=True):
+    """The input file of a server's task."""
+
+    settings: ServerSettings
+    configuration: Configuration = Configuration()
+    """The configuration with which the task was created."""
+    origin: Origin | None = None
+    """None if the data must exist."""
+
+
 class ConfigurationChange(Value, frozen=True, kw_only=True):
     configuration: Configuration
     next_password: str = ""
@@ -193,6 +197,12 @@ class ArchiverSettings(Value, frozen=True, kw_only=True):
     port: int
     extensions: tuple[str, ...] = ()
     history_days: int = HISTORY_DAYS
+
+
+class ArchiverInput(Value, frozen=True, kw_only=True):
+    """The input file of an archiver's task."""
+
+    settings: ArchiverSettings
 
 
 class DumpFormat(StrEnum):

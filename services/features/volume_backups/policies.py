@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from swarmbus.features.volume_backups.records import KEY
+from swarmbus.features.volume_backups.records import KEY, JobSettings
 from swarmbus.kit.messages.control import ServiceReply
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import Empty, declare_user_list, declare_user_write
@@ -27,20 +27,7 @@ class JobOverrides(Value, frozen=True, kw_only=True):
     keep: tuple[str, ...] | None = None
 
 
-class BackupRun(Value, frozen=True, kw_only=True):
-    """The requests for a job's next run. The job serves each value once, as ``records.py`` describes."""
-
-    request: str = ""
-    """Identifies a user's last command, and whether it permits a pause."""
-    upload: str = ""
-    """Unless this is empty, the job skips unchanged data, and a new value forces an upload."""
-    keep_current: str = ""
-    """The Unix time of a request to close all other branches."""
-    lost_snapshot: str = ""
-    """The last snapshot that the leader found missing or damaged."""
-
-
-class BackupPolicy(Value, frozen=True, kw_only=True):
+class BackupPolicy(JobSettings, frozen=True, kw_only=True):
     """How one volume is backed up to one repository."""
 
     copy: VolumeCopy
@@ -55,16 +42,11 @@ class BackupPolicy(Value, frozen=True, kw_only=True):
     schedule: CronSchedule | None = None
     keep: tuple[str, ...] = ()
     """Retention flags for restic, such as ``--keep-daily=7``."""
-    retention_tag: str = ""
-    """If set, the job adds this tag to its snapshots, and deletes only those that have it."""
-    tags: tuple[str, ...] = ()
-    is_archive: bool = False
     image: str = ""
     """The runtime with restic, or empty for the restic of the node."""
     is_cluster: bool = False
     """Whether the leader derives this policy from the cluster's destination, except for ``overrides`` and ``run``."""
     overrides: JobOverrides = JobOverrides()
-    run: BackupRun = BackupRun()
 
     @property
     def volume(self) -> VolumeKey:

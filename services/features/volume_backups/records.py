@@ -1,4 +1,4 @@
-"""Defines the commands, secrets, labels, variables, and status texts of volume backups, which other releases also read."""
+"""Defines the commands, secrets, labels, input, and status texts of volume backups, which other releases also read."""
 
 from __future__ import annotations
 
@@ -31,18 +31,6 @@ With this key, a repository's directory doesn't reveal its name, and reading a r
 """
 ACCESS: Final = "recovery-access"
 """The file name of a ``ClusterAccess``, which takes the place of ``RECOVERY_KEY`` and the destination's credentials."""
-SKIP_UNCHANGED: Final = "SWARMBUS_BACKUP_SKIP_UNCHANGED"
-"""The environment variable that, unless it is empty, makes a job upload unchanged data only once a day.
-
-A run with unchanged data contacts nothing, and reports the snapshots and the warning of the last upload again. So if
-a task completes with ``status.saved``, the last of those has the data as of that task. A new value forces an upload,
-which creates the repository again if it has been deleted.
-"""
-LOST_SNAPSHOT: Final = "SWARMBUS_BACKUP_LOST_SNAPSHOT"
-"""The environment variable with the last snapshot of a cluster job that the leader found missing or damaged.
-
-A new value forces an upload that reads every file, and that creates the repository again if necessary.
-"""
 CLUSTER_RETENTION: Final = ("--keep-last=30", "--keep-hourly=48", "--keep-daily=10")
 """The retention policy at the cluster's destination. Hours and days without a snapshot don't count."""
 BACKUP_SERVER_SECRET: Final = "backup-door"
@@ -58,31 +46,16 @@ DUMP_COMMAND: Final = re.compile(r"\b(pg_dump|pg_dumpall|mysqldump|mariadb-dump|
 """Matches a hook that writes a dump."""
 PREFERS_DUMP: Final = "SWARMBUS_RESTORE_PREFERS_DUMP"
 """The environment variable that, unless it is empty, makes a restore reject an inconsistent snapshot with a dump."""
-RETENTION_TAG: Final = "SWARMBUS_RETENTION_TAG"
-"""The environment variable with a backup job's snapshot tag.
-
-The job tags its snapshots with this value, and deletes only snapshots that have it.
-"""
-EXTRA_TAGS: Final = "SWARMBUS_BACKUP_TAGS"
-"""The environment variable with more tags for a backup job's snapshots, separated by commas."""
-IS_ARCHIVE: Final = "SWARMBUS_BACKUP_IS_ARCHIVE"
-"""The environment variable that, if set, declares that the volume is an archive, which can be copied at any time.
-
-Every write to an archive changes a file's modification time, so the job doesn't read the other files again. Database
-files in an archive are backups, so they don't make a snapshot inconsistent.
-"""
-KEEP_CURRENT: Final = "SWARMBUS_BACKUP_KEEP_CURRENT"
-"""The environment variable with the Unix time of a request that the next backup closes all other branches."""
-REQUEST: Final = "SWARMBUS_BACKUP_REQUEST"
-"""The environment variable that identifies a user's last command. The first run with a new value copies current data."""
 PAUSE_SUFFIX: Final = "-pause"
-"""Ends a value of ``REQUEST`` that lets its run pause the volume's tasks, even if they paused within the last hour."""
+"""Ends a ``BackupRun.request`` that lets its run pause the volume's tasks, even if they paused within the last hour."""
 RESTORED_PATHS: Final = "SWARMBUS_RESTORE_PATHS"
 """The environment variable that limits a restore to glob patterns, one on each line, relative to the volume's root.
 
 If it is empty, the whole snapshot is restored.
 """
 JOB_TAG_PREFIX: Final = "swarmbus-job-"
+JOB_ID: Final = "{{.Service.ID}}"
+"""Stands for the ID of the job in a policy's retention tag."""
 SERIES_TAG_PREFIX: Final = "swarmbus-database-volume="
 """Tag prefix that names a snapshot's volume in a repository that several volumes share, as those of a database do."""
 DATABASE_REPOSITORY_SUFFIX: Final = ".database"
@@ -110,6 +83,49 @@ OVERRIDES_LABEL: Final = "swarmbus.backup-overrides"
 """Label on a cluster job that lists the settings that an admin has chosen, until the job has a record."""
 REPORTED_BACKUPS_MAX: Final = 100
 """Maximum number of backups that the cluster records for each volume. A repository can have more."""
+
+
+class BackupRun(Value, frozen=True, kw_only=True):
+    """The requests for a job's next run. The job serves each value once."""
+
+    request: str = ""
+    """Identifies a user's last command. The first run with a new value copies current data."""
+    upload: str = ""
+    """Unless this is empty, the job uploads unchanged data only once a day.
+
+    A run with unchanged data contacts nothing, and reports the snapshots and the warning of the last upload again. So if
+    a task completes with ``status.saved``, the last of those has the data as of that task. A new value forces an upload,
+    which creates the repository again if it has been deleted.
+    """
+    keep_current: str = ""
+    """The Unix time of a request that the next backup closes all other branches."""
+    lost_snapshot: str = ""
+    """The last snapshot of a cluster job that the leader found missing or damaged.
+
+    A new value forces an upload that reads every file, and that creates the repository again if necessary.
+    """
+
+
+class JobSettings(Value, frozen=True, kw_only=True):
+    """The part of a policy that its job reads from its input."""
+
+    retention_tag: str = ""
+    """If set, the job adds this tag to its snapshots, and deletes only those that have it."""
+    tags: tuple[str, ...] = ()
+    """More tags for the snapshots."""
+    is_archive: bool = False
+    """Whether the volume is an archive, which can be copied at any time.
+
+    Every write to an archive changes a file's modification time, so the job doesn't read the other files again. Database
+    files in an archive are backups, so they don't make a snapshot inconsistent.
+    """
+    run: BackupRun = BackupRun()
+
+
+class JobInput(Value, frozen=True, kw_only=True):
+    """The input file of a backup job's task."""
+
+    settings: JobSettings
 
 
 class ClusterAccess(Value, frozen=True, kw_only=True):

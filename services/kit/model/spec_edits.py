@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -23,6 +23,11 @@ def add_labels[
 ](spec: SpecT, labels: dict[str, str]) -> SpecT:
     """Return a spec with more labels, which override those with the same keys."""
     return replace_labels(spec, spec.annotations.labels | labels)
+
+
+def without_keys(entries: Mapping[str, str], *keys: str) -> dict[str, str]:
+    """Return labels, options, or variables without some of them."""
+    return {key: value for key, value in entries.items() if key not in keys}
 
 
 def replace_task(spec: ServiceSpec, **changes: object) -> ServiceSpec:

@@ -11,7 +11,7 @@ import pytest
 from swarmbus.features.databases.core.logins import hash_password
 from swarmbus.features.databases.core.settings import ALLOWED_SETTINGS, START_SETTINGS
 from swarmbus.features.databases.records import Access, Engine, Role
-from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, ARCHIVER_PASSWORD_FILE, CONFIGURATION_VARIABLE
+from swarmbus.features.databases.task_contract import APP_PASSWORD_FILE, ARCHIVER_PASSWORD_FILE
 from tests.support.components.database_server import APP_PASSWORD, ARCHIVER_PASSWORD, PROGRAM, DatabaseServer
 from tests.support.waiting import scaled, wait_until
 
@@ -23,7 +23,7 @@ ROLES = {each.value: Role(access=each) for each in Access}
 @pytest.fixture(scope="module")
 def server() -> Iterator[DatabaseServer]:
     with DatabaseServer(start_settings={"max_connections": "30"}) as server:
-        server.variables[CONFIGURATION_VARIABLE] = '{"locale": "en-US"}'
+        server.input["configuration"] = {"locale": "en-US"}
         yield server.create()
 
 

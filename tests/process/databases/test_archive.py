@@ -25,10 +25,11 @@ from swarmbus.features.databases.programs.archive.tools import Tools
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
-from swarmbus.features.volume_backups.records import EXTRA_TAGS, SKIP_UNCHANGED
+from swarmbus.features.volume_backups.records import BackupRun, JobSettings
 from tests.support.components.archive_lab import ROWS, Lab
 from tests.support.components.database_archiver import DatabaseArchiver
 from tests.support.components.database_server import PROGRAM, DatabaseServer, make_task_directory
+from tests.support.inputs.task_input import write_input
 from tests.support.third_party.database_runtimes import install_runtime
 from tests.support.waiting import wait_until
 
@@ -479,7 +480,10 @@ def test_restic_snapshots_of_live_archive_are_restorable(lab: Lab) -> None:
     position = lab.archiver.catch_up()
     lab.archiver.catch_up()  # The saved copy ends before the last commit.
     tags = CopyTags(engine=Engine.POSTGRES, major_version=18, volume="archive", since=0.0, is_confined=False).format()
-    environment = {EXTRA_TAGS: ",".join(tags), "SWARMBUS_RUNTIME_RESTIC": str(lab.server.runtime)}
+    environment = {
+        **write_input(lab.archiver.directory / "job.json", settings=JobSettings(tags=tags)),
+        "SWARMBUS_RUNTIME_RESTIC": str(lab.server.runtime),
+    }
     tags += uploads.plan_upload(lab.archiver.volume, environment).tags
     assert parse_copy_tags(tags).list_periods()[0].start == lab.archiver.manifest.backups[0].finished_at
     patterns = list_restore_patterns(lab.archiver.manifest, None)
@@ -505,7 +509,10 @@ def test_fingerprint_ignores_heartbeats_but_no_commit(lab: Lab) -> None:
     tags = CopyTags(engine=Engine.POSTGRES, major_version=18, volume="archive", since=0.0, is_confined=False).format()
 
     def plan_upload() -> UploadPlan:
-        return uploads.plan_upload(lab.archiver.volume, {EXTRA_TAGS: ",".join(tags), SKIP_UNCHANGED: "1"})
+        settings = JobSettings(tags=tags, run=BackupRun(upload="1"))
+        return uploads.plan_upload(
+            lab.archiver.volume, write_input(lab.archiver.directory / "job.json", settings=settings)
+        )
 
     def wait_for_plan(*, is_idle: bool = True) -> UploadPlan:
         now = float(lab.server.query("select extract(epoch from now())"))

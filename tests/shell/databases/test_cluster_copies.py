@@ -21,7 +21,7 @@ from swarmbus.features.databases.workflows import downloads, remote_backup, rest
 from swarmbus.features.databases.workflows.status import fetch_statuses
 from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.data_items import RecoverySource
-from swarmbus.features.volume_backups.records import EXTRA_TAGS, SKIP_UNCHANGED
+from swarmbus.features.volume_backups.records import BackupRun, JobSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.objects import JobStatus, SavedVolume
 from swarmbus.kit.model.paused_activities import with_all_paused
@@ -29,6 +29,7 @@ from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, RESULT
 from swarmbus.kit.state.transaction import build_update_op
 from tests.shell.databases.test_archiver_moves import ARCHIVER, SINGLE, Cluster
 from tests.shell.databases.test_restore_sources import FULL, TAGS
+from tests.support.inputs.task_input import write_input
 from tests.support.simulated.backup_policies import create_cluster_job, list_wanted_jobs
 from tests.unit.databases import test_database_safeguards as safeguards
 from tests.unit.databases.test_database_members import CONFINED, DATABASE, INSTANCE, NAME
@@ -147,7 +148,8 @@ def test_idle_run_ends_at_other_transaction_and_lost_session() -> None:
 
 
 def test_outdated_or_malformed_progress_has_no_fingerprint(tmp_path: Path) -> None:
-    environment, path = {EXTRA_TAGS: ",".join(TAGS.format()), SKIP_UNCHANGED: "1"}, tmp_path / PROGRESS_FILE
+    settings = JobSettings(tags=TAGS.format(), run=BackupRun(upload="1"))
+    environment, path = write_input(tmp_path / "input", settings=settings), tmp_path / PROGRESS_FILE
 
     def plan_upload() -> tuple[str | None, float | None]:
         plan = uploads.plan_upload(tmp_path, environment)
@@ -168,7 +170,8 @@ def test_outdated_or_malformed_progress_has_no_fingerprint(tmp_path: Path) -> No
 
 def test_valkey_fingerprint_ignores_dump_but_no_write_after_it(tmp_path: Path) -> None:
     volume, tags = tmp_path / "volume", replace(TAGS, engine=Engine.VALKEY)
-    environment = {EXTRA_TAGS: ",".join(tags.format()), SKIP_UNCHANGED: "1", RESULT: str(tmp_path / "result")}
+    settings = JobSettings(tags=tags.format(), run=BackupRun(upload="1"))
+    environment = {**write_input(tmp_path / "input", settings=settings), RESULT: str(tmp_path / "result")}
     log = volume / "valkey" / APPEND_DIRECTORY / "appendonly.aof.1.incr.aof"
     log.parent.mkdir(parents=True)
     log.write_text("a")

@@ -19,7 +19,6 @@ from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_absent_
 from swarmbus.dispatcher.core.permissions.check import PermissionCheck
 from swarmbus.features.databases import handlers
 from swarmbus.features.databases.core import definitions, stored
-from swarmbus.features.databases.core.specs import ORIGIN
 from swarmbus.features.databases.records import MEMBER_LABEL, Database, Origin
 from swarmbus.features.databases.task_contract import Program
 from swarmbus.features.databases.workflows import (
@@ -60,6 +59,7 @@ from tests.sim.loop import VirtualClock, VirtualLoop, run_virtual
 from tests.support.components.stored_operations import CrashOutcome, run_with_crash
 from tests.support.components.user_requests import SITE_OPERATOR
 from tests.support.fakes.memory_bus import MemoryBus, MemoryNetwork
+from tests.support.inputs.stored_databases import read_origin
 from tests.support.simulated import simulated_control
 from tests.support.simulated.convergence import MemorySwarm, a_node
 
@@ -98,7 +98,7 @@ class Cluster(MemorySwarm):
 
     def _record_origins(self, events: list[ObjectChangeEvent]) -> None:
         services = (each.new for each in events if isinstance(each.new, Service))
-        self.origins |= {each.name: origin for each in services if (origin := ORIGIN.read(each.spec))}
+        self.origins |= {each.name: origin for each in services if (origin := read_origin(each.spec))}
 
     def _remove_volume(self, volume: LocalVolume) -> None:
         self.removed.add(volume.name)

@@ -282,21 +282,12 @@ def edit_server(cluster: Cluster, change) -> None:
 def test_conversion_restarts_no_task_and_changes_no_volume() -> None:
     cluster = build_labeled_cluster(*CASES["upgrade"].setup, "update prod --history 30d --public", nodes=3)
     edit_server(cluster, lambda spec: replace_container(spec, env=(*spec.task.container.env, "A=b")))
-    before = (
-        cluster.databases,
-        list_running(cluster),
-        dict(cluster.state.local_volumes),
-        cluster.service("prod").spec_version,
-    )
+    before = (cluster.databases, list_running(cluster), dict(cluster.state.local_volumes))
     finish_migration(cluster)
     cluster.advance_time(60)
-    after = (
-        cluster.databases,
-        list_running(cluster),
-        dict(cluster.state.local_volumes),
-        cluster.service("prod").spec_version,
-    )
+    after = (cluster.databases, list_running(cluster), dict(cluster.state.local_volumes))
     assert (after, cluster.describe()) == (before, {"prod": "prod x3"})
+    assert cluster.service("prod").spec.task.container.env[-1] == "A=b"
     for spec in (*(service.spec for service in cluster.state.services.values()), *cluster.state.templates.values()):
         assert DEFINITION_LABEL not in spec.annotations.labels
     cluster.run(lambda context: update_record(context.client, "prod", partial(replace, locale="en-US")))

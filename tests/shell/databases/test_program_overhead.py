@@ -11,16 +11,17 @@ from pathlib import Path
 import pytest
 
 from swarmbus.features.databases.programs.archive.requests import RequestListener, wake_listener
-from swarmbus.features.databases.task_contract import SETTINGS_VARIABLE
+from swarmbus.features.databases.task_contract import DATA_VARIABLE
+from tests.support.inputs.task_input import write_input
 from tests.support.nodes.swarm import SWARMCTL
 
 
 @pytest.mark.parametrize(("program", "unused"), [("serve", "logging"), ("archive", "hashlib")])
 def test_resident_program_starts_without_large_modules(program: str, unused: str, tmp_path: Path) -> None:
-    variables = {SETTINGS_VARIABLE: "{}", "PYTHONPROFILEIMPORTTIME": "1"}
+    variables = {**write_input(tmp_path / "input"), DATA_VARIABLE: str(tmp_path), "PYTHONPROFILEIMPORTTIME": "1"}
     command = (*SWARMCTL, "db", "task", program)
     log = subprocess.run(command, env=variables, cwd=tmp_path, capture_output=True, text=True, check=False).stderr
-    assert f"${SETTINGS_VARIABLE} is invalid" in log
+    assert "the task's input is invalid" in log
     _, launcher, resident = (set(each.split()) for each in log.split("| imported package"))
     assert not launcher & {"asyncio", "swarmbus.client.client"}
     assert not resident & {"asyncio", "cryptography", "dataclasses", "difflib", "ssl", unused}

@@ -30,12 +30,13 @@ from swarmbus.features.databases.workflows import (
 )
 from swarmbus.features.databases.workflows.restore_sources import RestoreSource, SourceRequest
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
-from swarmbus.features.volume_backups.records import EXTRA_TAGS
+from swarmbus.features.volume_backups.records import JobSettings
 from swarmbus.features.volume_backups.workflows.repositories import BackupRepository
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unimplemented
 from swarmbus.kit.model.objects import Meta, Service
 from swarmbus.operations.context import Context
 from tests.support.inputs.stored_databases import build_labeled_server
+from tests.support.inputs.task_input import write_input
 from tests.support.running import run_async
 from tests.unit.databases.test_database_safeguards import Cluster
 
@@ -175,7 +176,7 @@ def test_periods_of_name_exclude_time_under_other_name() -> None:
 
 def test_job_uploads_only_archive_with_base_backup(tmp_path: Path) -> None:
     tags, manifest = replace(TAGS, is_confined=True).format(), tmp_path / MANIFEST_FILE
-    environment = {EXTRA_TAGS: ",".join(tags)}
+    environment = write_input(tmp_path / "input", settings=JobSettings(tags=tags))
     assert uploads.plan_upload(tmp_path, {}) == UploadPlan()
     assert uploads.plan_upload(tmp_path, environment).skip_reason
     manifest.write_bytes(msgspec.json.encode(EMPTY))

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from swarmbus.features.databases import task_contract as contract
+from tests.support.inputs.task_input import write_input
 from tests.support.waiting import scaled
 
 # Each condition selects the profiler event at which the signal arrives.
@@ -56,7 +57,9 @@ def test_program_stops_if_signal_interrupts_popen(program: str, condition: str, 
         "SWARMBUS_SECRETS_DIR": str(tmp_path),
         "SWARMBUS_RUNTIME_DATABASE": str(tmp_path),
         contract.ARCHIVE_VARIABLE: str(tmp_path / "archive"),
-        contract.SETTINGS_VARIABLE: '{"name": "shop", "host": "127.0.0.1", "port": 1, "major_version": 18}',
+        **write_input(
+            tmp_path / "input", settings={"name": "shop", "host": "127.0.0.1", "port": 1, "major_version": 18}
+        ),
     }
     command = (sys.executable, "-c", INTERRUPT.format(condition=condition, program=program))
     result = subprocess.run(

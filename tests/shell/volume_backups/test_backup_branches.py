@@ -15,12 +15,13 @@ import pytest
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, build_snapshot_selector
 from swarmbus.features.volume_backups.programs import restoring
 from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
-from swarmbus.features.volume_backups.records import KEEP_CURRENT, RESTORED_PATHS
+from swarmbus.features.volume_backups.records import RESTORED_PATHS
 from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot, reports_branch_choices
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.storage.volume_copies import VOLUME_PATH_VARIABLE
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_job import Job
+from tests.support.inputs.task_input import change_job_input
 from tests.support.third_party.restic_versions import restic_version  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("restic_version")
@@ -62,7 +63,7 @@ def test_emptied_volume_starts_branch_and_keep_current_applies_once(job: Job, mo
     (job.volume / "table").unlink()
     job.save("--keep-last=1")
     assert parse_conflicting_snapshot(job.message())[:8] == good
-    monkeypatch.setenv(KEEP_CURRENT, str(time.time()))
+    change_job_input(monkeypatch, job.base_dir, keep_current=str(time.time()))
     (job.volume / "table").write_text("new rows")
     chosen = job.save("--keep-last=1")
     assert not job.message()

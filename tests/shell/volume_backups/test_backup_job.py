@@ -22,11 +22,12 @@ from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, 
 from swarmbus.features.volume_backups.programs import change_detection, restic, uploading
 from swarmbus.features.volume_backups.programs.restic_rest_server import RepositoryServer
 from swarmbus.features.volume_backups.programs.restoring import restore_snapshot
-from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, FILL, KEY, RETENTION_TAG
+from swarmbus.features.volume_backups.records import BACKUP_SERVER_SECRET, FILL, KEY
 from swarmbus.features.volume_backups.system_tasks import TESTED_VOLUME
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage.volume_copies import CACHE, MESSAGE_FILE, READ_FILE, RESULT, VOLUME_PATH_VARIABLE
+from tests.support.inputs.task_input import change_job_input
 from tests.support.third_party.restic_repository import create_repository
 from tests.support.third_party.restic_versions import restic_version  # noqa: F401
 from tests.support.waiting import wait_until
@@ -166,7 +167,7 @@ def test_backup_retention_does_not_delete_snapshots_of_other_backup_jobs(
     uploading_tags = ",".join((restic.PENDING, *Lineage(token="a" * 12, branch="a" * 12, number=1).format_tags()))
     job.run_restic("backup", "--host", "data", "--tag", uploading_tags, "data")
     others = job.stored_ids()
-    monkeypatch.setenv(RETENTION_TAG, "this-job")
+    change_job_input(monkeypatch, job.base_dir, retention_tag="this-job")
     job.save("--keep-last=1")
     made = job.save("--keep-last=1")
     assert job.reported_ids() == [old, made.id]

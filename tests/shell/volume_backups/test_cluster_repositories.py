@@ -35,20 +35,18 @@ from swarmbus.features.volume_backups.programs.upload_plans import PlanUpload, U
 from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
     CONSISTENT,
-    EXTRA_TAGS,
-    IS_ARCHIVE,
-    LOST_SNAPSHOT,
     RECOVERY_KEY,
-    SKIP_UNCHANGED,
 )
 from swarmbus.features.volume_backups.task_messages import parse_conflicting_snapshot
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.objects import SavedVolume
 from swarmbus.kit.model.storage.volume_copies import MESSAGE_FILE, VOLUME_PATH_VARIABLE
+from swarmbus.kit.model.workloads.task_input import INPUT_VARIABLE
 from tests.shell.databases.test_cluster_copies import FULL, TAGS
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_branches import restore
 from tests.shell.volume_backups.test_backup_job import Job
+from tests.support.inputs.task_input import change_job_input
 from tests.support.third_party.restic_repository import create_repository
 from tests.support.third_party.restic_versions import find_restic
 from tests.support.waiting import scaled
@@ -61,7 +59,7 @@ DAY_S = 86400
 @pytest.fixture
 def job(user_job: Job, monkeypatch: pytest.MonkeyPatch) -> Job:
     monkeypatch.setenv("PATH", f"{find_restic('newest').parent}:{os.environ['PATH']}")
-    monkeypatch.setenv(SKIP_UNCHANGED, "1")
+    change_job_input(monkeypatch, user_job.base_dir, upload="1")
     (user_job.base_dir / "secrets" / RECOVERY_KEY).write_text("key\n")
     # Existing kits depend on this derivation.
     user_job.stored = user_job.stored.with_name(hmac.digest(b"key", b"repository:data", "sha256").hex()[:32])
@@ -73,7 +71,7 @@ def job(user_job: Job, monkeypatch: pytest.MonkeyPatch) -> Job:
 def use_user_job(job: Job) -> Iterator[None]:
     key = (job.base_dir / "secrets" / RECOVERY_KEY).rename(job.base_dir / RECOVERY_KEY)
     with pytest.MonkeyPatch.context() as patch:
-        patch.delenv(SKIP_UNCHANGED)
+        change_job_input(patch, Path(os.environ[INPUT_VARIABLE]).parent, upload="")
         yield
     key.rename(job.base_dir / "secrets" / RECOVERY_KEY)
 
@@ -102,7 +100,7 @@ def test_unchanged_volume_is_uploaded_daily_or_with_new_settings(job: Job, monke
         save(job)
     assert not save(job)
     assert {*job.reported_ids()} == job.stored_ids()
-    monkeypatch.setenv(SKIP_UNCHANGED, "2")
+    change_job_input(monkeypatch, job.base_dir, upload="2")
     assert save(job)
     (job.base_dir / "secrets" / "AWS_ACCESS_KEY_ID").write_text("rotated")
     assert sum("/keys/ " in each for each in save(job)) == 3, "restic starts to upload, to tag, and to verify"
@@ -121,7 +119,7 @@ def test_change_during_upload_causes_another_upload(job: Job) -> None:
 def test_requested_upload_replaces_deleted_repository(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     first = job.save()
     job.stored.rename(job.base_dir / "away")
-    monkeypatch.setenv(SKIP_UNCHANGED, "2")
+    change_job_input(monkeypatch, job.base_dir, upload="2")
     assert job.save().id != first.id
     assert (job.stored / "config").exists()
 
@@ -141,7 +139,7 @@ def test_lost_snapshot_is_found_and_replaced(job: Job, monkeypatch: pytest.Monke
     else:
         (tree if damage == "tree" else next(job.stored.glob("snapshots/*"))).unlink()
     assert ("missing" if damage == "snapshot" else "damaged") in verify(lost)["data"]
-    monkeypatch.setenv(LOST_SNAPSHOT, lost.id)
+    change_job_input(monkeypatch, job.base_dir, lost_snapshot=lost.id)
     saved = job.save()
     assert not verify(saved)
     restore(job, monkeypatch, saved.id)
@@ -152,8 +150,8 @@ def test_unchanged_volume_hides_no_failure_or_warning(job: Job, monkeypatch: pyt
     save(job)
     assert not save(job)
     away = job.stored.rename(job.base_dir / "away")
-    for tags in ("other", ""):
-        monkeypatch.setenv(EXTRA_TAGS, tags)
+    for tags in (("other",), ()):
+        change_job_input(monkeypatch, job.base_dir, tags=tags)
         with pytest.raises(Unavailable, match="is missing from DESTINATION:"):
             save(job)
         assert "is missing from DESTINATION:" in job.message()
@@ -175,8 +173,7 @@ def test_upload_plan_replaces_fingerprint_and_time(job: Job) -> None:
 
 
 def test_archive_of_stopped_database_is_not_uploaded_again(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(EXTRA_TAGS, ",".join(TAGS.format()))
-    monkeypatch.setenv(IS_ARCHIVE, "yes")
+    change_job_input(monkeypatch, job.base_dir, tags=TAGS.format(), is_archive=True)
     progress = ArchiveProgress(periods=(Period(start=100, end=500),), fingerprint="idle", as_of=499)
     for name, content in ((MANIFEST_FILE, FULL), (PROGRESS_FILE, progress)):
         (job.volume / name).write_bytes(msgspec.json.encode(content))

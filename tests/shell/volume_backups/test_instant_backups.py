@@ -15,12 +15,13 @@ import pytest
 from swarmbus.agent.drivers.api import UsageSource
 from swarmbus.agent.shell.volume_copy_pauses import pause_tasks
 from swarmbus.features.volume_backups.programs import uploading
-from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT, PAUSE_SUFFIX, REQUEST, SKIP_UNCHANGED
+from swarmbus.features.volume_backups.records import CONSISTENT, INCONSISTENT, PAUSE_SUFFIX
 from swarmbus.features.volume_backups.task_messages import EARLIER_INSTANT, reports_inconsistency, reports_used_pause
 from swarmbus.kit.model.storage.volume_copies import MESSAGE_FILE, PAUSE_FILE, PAUSE_MAX_S, PAUSE_REQUEST_FILE
 from tests.shell.volume_backups import test_backup_job
 from tests.shell.volume_backups.test_backup_job import Job
 from tests.shell.volume_backups.test_database_backups import restore
+from tests.support.inputs.task_input import change_job_input
 from tests.support.oracles.file_trees import scratch_directory
 from tests.support.oracles.invariant_writers import POSTGRESQL, check_copy, run_writer
 
@@ -85,7 +86,7 @@ def test_change_during_upload_in_place_causes_staged_upload(job: Job) -> None:
 
 
 def test_writers_pause_once_an_hour_unless_user_requests_it(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(SKIP_UNCHANGED, "1")
+    change_job_input(monkeypatch, job.base_dir, upload="1")
     with run_writer("pages", job.volume, interval_s=0.0) as writer, serve_pauses(job, writer.pid) as pauses:
         at = save(job)
         assert (save(job, 300), job.message(), len(job.stored_ids())) == (at, EARLIER_INSTANT, 1)
@@ -94,11 +95,11 @@ def test_writers_pause_once_an_hour_unless_user_requests_it(job: Job, monkeypatc
         assert (save(job, 600), job.message()) == (at, EARLIER_INSTANT)
         assert check_copy("pages", restore(job)) <= at
 
-        monkeypatch.setenv(REQUEST, "1")
+        change_job_input(monkeypatch, job.base_dir, request="1")
         assert save(job, 900) > at
         assert (reports_inconsistency(job.message()), reports_used_pause(job.message()), len(pauses)) == (True, True, 1)
 
-        monkeypatch.setenv(REQUEST, f"2{PAUSE_SUFFIX}")
+        change_job_input(monkeypatch, job.base_dir, request=f"2{PAUSE_SUFFIX}")
         at = save(job)
         assert (job.message(), save(job, 1800)) == ("", at)
         assert (save(job, 3600) > at, job.message()) == (True, "")

@@ -19,7 +19,7 @@ from swarmbus.features.volume_backups.core.policy_changes import format_settings
 from swarmbus.features.volume_backups.core.policy_import import import_policy
 from swarmbus.features.volume_backups.core.snapshot_selection import SET_ASIDE
 from swarmbus.features.volume_backups.core.stored_policies import POLICIES
-from swarmbus.features.volume_backups.records import KEEP_CURRENT, PREFERS_DUMP, REQUEST, SAVE
+from swarmbus.features.volume_backups.records import PREFERS_DUMP, SAVE
 from swarmbus.features.volume_backups.system_tasks import Restore, list_backup_jobs
 from swarmbus.features.volume_backups.workflows import restore
 from swarmbus.features.volume_moves.system_tasks import RECEIVE, MoveReceive
@@ -147,7 +147,8 @@ def test_backup_update_preserves_changes_made_before_job_had_record(served: Serv
     back_up(capsys, "--to s3://host/bucket")
     updated = job(served).spec
     assert (updated.mode, updated.task.force_update) == (spec.mode, task.force_update + 1)
-    assert [each.partition("=")[0] for each in updated.task.container.env] == ["GOMAXPROCS", REQUEST]
+    assert updated.task.container.env == ("GOMAXPROCS=1",)
+    assert import_policy(updated).run.request
 
 
 def test_stack_deploy_changes_only_backup_settings_that_stack_file_specifies(
@@ -190,14 +191,12 @@ def test_new_destination_retains_key_of_job_and_drops_its_keep_current_request(
     spec, other_key = job(served).spec, served.server.state.find_secret_by_name("two")
     store_without_record(served, replace_container(spec, secrets=(build_secret_reference(other_key, "backup-key"),)))
     back_up(capsys, "--keep-current")
-    before = job(served).spec.task.container
-    assert [each.secret_name for each in before.secrets] == ["two"]
+    before = import_policy(job(served).spec)
+    assert (before.keys, bool(before.run.keep_current)) == ({"backup-key": "two"}, True)
+    secrets = job(served).spec.task.container.secrets
     back_up(capsys, "--to s3://host/other")
-    after = job(served).spec.task.container
-    assert (after.secrets, [KEEP_CURRENT in repr(each.env) for each in (before, after)]) == (
-        before.secrets,
-        [True, False],
-    )
+    after = job(served).spec
+    assert (after.task.container.secrets, import_policy(after).run.keep_current) == (secrets, "")
 
 
 def test_backup_store_is_private_and_bound_to_its_node_and_directory(served: ServedSocket, capsys: Text) -> None:

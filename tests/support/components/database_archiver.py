@@ -29,8 +29,8 @@ class DatabaseArchiver(DatabaseServer):
     def configure(self, **changes: object) -> None:
         """Set the settings for the next start."""
         settings = {"host": "127.0.0.1", "port": self.server.port, "major_version": self.settings.major_version}
-        encoded = msgspec.json.encode(contract.ArchiverSettings(name="shop", **settings | changes)).decode()
-        self.variables = {contract.SETTINGS_VARIABLE: encoded, contract.ARCHIVE_VARIABLE: str(self.volume)}
+        self.input["settings"] = contract.ArchiverSettings(name="shop", **settings | changes)
+        self.variables = {contract.ARCHIVE_VARIABLE: str(self.volume)}
 
     def start(self) -> Self:
         (self.work_dir / contract.STATUS_FILE).unlink(missing_ok=True)

@@ -23,6 +23,7 @@ from swarmbus.kit.model.workloads.task_reports import StatusReport, decode_statu
 from swarmbus.kit.runtime.files import read_text_or_empty
 from tests.support.hosts.file_ownership import UNPRIVILEGED_UID
 from tests.support.hosts.ports import free_port
+from tests.support.inputs.task_input import write_input
 from tests.support.third_party.database_runtimes import install_runtime
 from tests.support.waiting import scaled, wait_until
 
@@ -63,6 +64,7 @@ class DatabaseServer:
         self.set_secret(contract.APP_PASSWORD_FILE, APP_PASSWORD)
         self.set_secret(contract.ARCHIVER_PASSWORD_FILE, ARCHIVER_PASSWORD)
         self.variables: dict[str, str] = {}
+        self.input: dict[str, object] = {}
         self.process: subprocess.Popen[bytes] | None = None
         self._shared_memory: set[str] = set()
         self._log = directory / "server.log"
@@ -90,6 +92,11 @@ class DatabaseServer:
         (self.secrets / name).write_text(f"{value}\n")
         (self.secrets / name).chmod(0o644)
 
+    def _write_input(self, origin: Origin | None = None) -> dict[str, str]:
+        """Return the variable with a new input file. Programs that are starting keep theirs."""
+        fields = {"settings": self.settings, "origin": origin, **self.input}
+        return write_input(self.directory / f"input-{os.urandom(8).hex()}.json", **fields)
+
     def spawn(
         self, *command: str | Path, variables: dict[str, str] | None = None, **options
     ) -> subprocess.Popen[bytes]:
@@ -99,7 +106,7 @@ class DatabaseServer:
             "PORT": str(self.port),
             "SWARMBUS_SECRETS_DIR": str(self.secrets),
             "SWARMBUS_RUNTIME_DATABASE": str(self.runtime),
-            contract.SETTINGS_VARIABLE: msgspec.json.encode(self.settings).decode(),
+            **self._write_input(),
             contract.DATA_VARIABLE: str(self.volume),
             **self.variables,
             **(variables or {}),
@@ -131,11 +138,11 @@ class DatabaseServer:
             configuration=wanted, next_password=next_password, adopted_hash=adopted_hash
         )
         self.run_program("configure", stdin=msgspec.json.encode(change))
-        self.variables[contract.CONFIGURATION_VARIABLE] = msgspec.json.encode(wanted).decode()
+        self.input["configuration"] = wanted
 
     def fail_program(self, *arguments: str, stdin: bytes = b"", origin: Origin | None = None) -> tuple[int, str]:
         """Run a program that must fail, and return its exit code and its last line."""
-        result = self.run(*PROGRAM, *arguments, stdin=stdin, variables=_encode_origin(origin))
+        result = self.run(*PROGRAM, *arguments, stdin=stdin, variables=self._write_input(origin))
         assert result.returncode != 0, result.stdout
         assert b"Traceback" not in result.stderr, result.stderr.decode()
         return result.returncode, result.stderr.decode().splitlines()[-1]
@@ -143,7 +150,7 @@ class DatabaseServer:
     def launch(self, origin: Origin | None = None) -> None:
         with self._log.open("ab") as log:
             self.process = self.spawn(
-                *PROGRAM, "serve", variables=_encode_origin(origin), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                *PROGRAM, "serve", variables=self._write_input(origin), stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
     def start(self, origin: Origin | None = None) -> Self:
@@ -242,7 +249,3 @@ def kill_process_tree(process: subprocess.Popen[bytes]) -> set[str]:
             os.kill(pid, signal.SIGKILL)
     process.wait()
     return set(re.findall(r"/dev/shm/PostgreSQL\.\d+|\d+(?= +/SYSV)", maps))
-
-
-def _encode_origin(origin: Origin | None) -> dict[str, str]:
-    return {contract.ORIGIN_VARIABLE: msgspec.json.encode(origin).decode() if origin else ""}

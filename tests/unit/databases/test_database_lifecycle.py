@@ -19,7 +19,6 @@ from swarmbus.features.databases.core.admission import DatabaseUpdate
 from swarmbus.features.databases.messages import UpdateDatabaseRequest
 from swarmbus.features.databases.objects import DEFINITION_LABEL
 from swarmbus.features.databases.records import (
-    ORIGIN_LABEL,
     ArchiveOrigin,
     Database,
     DatabaseRecord,
@@ -46,7 +45,7 @@ from swarmbus.kit.model.specs import Annotations, EndpointSpec, SecretSpec, Serv
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.state.transaction import create
-from tests.support.inputs.stored_databases import build_labeled_server
+from tests.support.inputs.stored_databases import build_labeled_server, read_origin
 from tests.support.simulated.convergence import MemorySwarm, a_node
 
 INSTANCE = definitions.build_instance("shop_db", Engine.POSTGRES, 18, "0a0a")
@@ -64,7 +63,7 @@ def read_database(server: Service) -> Database | None:
     return next((each.database for each in stored.list_saved([server])), None)
 
 
-def read_origin(spec: ServiceSpec) -> Origin | None:
+def import_origin(spec: ServiceSpec) -> Origin | None:
     return label_records.import_record(spec, None).status.origin
 
 
@@ -182,9 +181,9 @@ def test_viewer_reads_definition_without_backup_destination() -> None:
 def test_origin_is_ignored_when_server_does_not_mount_its_volume() -> None:
     origin = ArchiveOrigin(archive_volume="shop_old-0c0c_archive")
     spec = build_labeled_server(CONFINED, REFERENCES, origin)
-    assert read_origin(spec) == origin
+    assert import_origin(spec) == origin
     assert [each.read_only for each in spec.task.container.mounts] == [False, True]
-    assert read_origin(replace(spec, task=build_labeled_server(CONFINED, REFERENCES).task)) is None
+    assert import_origin(replace(spec, task=build_labeled_server(CONFINED, REFERENCES).task)) is None
 
 
 def test_volumes_lack_prefix_of_stack_with_name_of_database() -> None:
@@ -239,7 +238,7 @@ class Cluster(MemorySwarm):
         super().__init__(0)
         for name in ("n1", "n2"):
             description = a_node(name).description
-            engine = replace(description.engine, plugins=(NodeCapability.RUNTIMES,))
+            engine = replace(description.engine, plugins=(NodeCapability.RUNTIMES, NodeCapability.LOOPBACK_PORTS))
             self.add_node(name, description=replace(description, engine=engine))
         for name, secret_id in SECRET_IDS.items():
             annotations = specs.with_admin_label(specs.build_annotations(DATABASE, name))
@@ -273,7 +272,7 @@ class Cluster(MemorySwarm):
     def has_origin(self, task: Task) -> bool:
         template = self.state.spec(task.service_id, task.spec_version)
         assert template is not None
-        return ORIGIN_LABEL in template.annotations.labels
+        return read_origin(template) is not None
 
 
 def build_settled_spec(server: Service) -> ServiceSpec:
@@ -303,12 +302,12 @@ def test_origin_remains_while_server_fails_to_start() -> None:
     cluster.behavior = lambda _: TaskState.FAILED
     cluster.store_server(EmptyOrigin())
     cluster.advance_time(10)
-    assert specs.ORIGIN.read(cluster.server.spec) == EmptyOrigin()
+    assert read_origin(cluster.server.spec) == EmptyOrigin()
     cluster.behavior = lambda _: None
     cluster.become_leader()
     cluster.advance_time(60)
     assert cluster.list_tasks(is_running)
-    assert specs.ORIGIN.read(cluster.server.spec) is None
+    assert read_origin(cluster.server.spec) is None
 
 
 def test_previous_spec_loses_origin_too() -> None:
@@ -320,7 +319,7 @@ def test_previous_spec_loses_origin_too() -> None:
     cluster.advance_time(120)
     server = cluster.server
     assert server.previous_spec is not None
-    assert specs.ORIGIN.read(server.spec) is specs.ORIGIN.read(server.previous_spec) is None
+    assert read_origin(server.spec) is read_origin(server.previous_spec) is None
 
 
 def test_task_of_replaced_instance_does_not_remove_origin() -> None:
@@ -331,14 +330,14 @@ def test_task_of_replaced_instance_does_not_remove_origin() -> None:
     other = replace(DATABASE, instance=definitions.build_instance("shop_db", Engine.POSTGRES, 18, "0b0b"))
     cluster.store_server(EmptyOrigin(), other)
     assert cluster.list_tasks(is_running)
-    assert cluster.record.status.origin == specs.ORIGIN.read(cluster.server.spec) == EmptyOrigin()
+    assert cluster.record.status.origin == read_origin(cluster.server.spec) == EmptyOrigin()
 
 
 def test_cluster_restore_drops_origin_and_first_node() -> None:
     cluster, fresh = Cluster(), MemorySwarm(1)
     cluster.responsive_nodes.clear()
     cluster.store_server(EmptyOrigin())
-    assert specs.ORIGIN.read(cluster.server.spec) is not None
+    assert read_origin(cluster.server.spec) is not None
     for part in split_into_batches(objects_to_back_up(cluster.state, cluster.state.take_snapshot())):
         fresh.write(*plan_backup_restore(fresh.state, part, at=cluster.now, has_local_volumes=True)[0].ops)
     assert fresh.state.services[cluster.server.id].spec == build_settled_spec(cluster.server)

@@ -13,17 +13,19 @@ from swarmbus.features.databases.core.member_config import MemberIdentity, build
 from swarmbus.features.databases.core.placement import check_high_availability
 from swarmbus.features.databases.objects import DEFINITION_LABEL
 from swarmbus.features.databases.records import Database, EmptyOrigin, Engine
-from swarmbus.features.databases.task_contract import ARCHIVER_PASSWORD_FILE, SETTINGS_VARIABLE, ServerSettings
+from swarmbus.features.databases.task_contract import ARCHIVER_PASSWORD_FILE, ServerSettings
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId, ServiceId
 from swarmbus.kit.model.objects import Node, Service
+from swarmbus.kit.model.previous_release.database_variables import without_variables
 from swarmbus.kit.model.retained_objects import find_retaining_service
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import Availability, FailureAction, Role
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.typed_data.report_types import NodeCapability
+from swarmbus.kit.model.workloads.task_input import SETTINGS
 from tests.support.inputs.stored_databases import build_labeled_server, parse_labeled_server
 from tests.support.simulated.convergence import a_node
 
@@ -53,8 +55,7 @@ def build_spec(database: Database) -> ServiceSpec:
 
 
 def read_settings(spec: ServiceSpec) -> ServerSettings:
-    variables = dict(each.split("=", 1) for each in spec.task.container.env)
-    return msgspec.json.decode(variables[SETTINGS_VARIABLE], type=ServerSettings)
+    return msgspec.json.decode(without_variables(spec.task).driver_options[SETTINGS], type=ServerSettings)
 
 
 @pytest.mark.parametrize("database", [ROOTLESS, CONFINED, replace(CONFINED, is_stopped=True)])
@@ -111,7 +112,10 @@ def test_patroni_needs_passwords_and_listens_on_loopback_without_network() -> No
 def test_archiver_has_own_password_and_settings_of_database_and_waits_for_no_member() -> None:
     spec = specs.build_archiver_spec(replace(CONFINED, history_days=30), build_references(CONFINED))
     assert [each.target.name for each in spec.task.container.secrets] == [ARCHIVER_PASSWORD_FILE]
-    assert (spec.task.container.isolation, '"history_days":30' in spec.task.container.env[0]) == ("confined", True)
+    assert (spec.task.container.isolation, '"history_days":30' in spec.task.driver_options[SETTINGS]) == (
+        "confined",
+        True,
+    )
     assert not spec.depends_on
 
 

@@ -10,7 +10,6 @@ from swarmbus.dispatcher.shell.migration import plan_migration
 from swarmbus.features.databases.core import definitions, history, specs
 from swarmbus.features.databases.objects import DEFINITION_LABEL
 from swarmbus.features.databases.records import Database, Engine, Instance, Term
-from swarmbus.features.databases.task_contract import CONFIGURATION_VARIABLE
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Cluster, ClusterSpec, Meta, Service
@@ -42,7 +41,7 @@ def build_server(database: Database, created_at: float = 100.0) -> Service:
 
 def without_configuration(server: Service) -> Service:
     task = server.spec.task
-    env = tuple(each for each in task.container.env if not each.startswith(CONFIGURATION_VARIABLE))
+    env = tuple(each for each in task.container.env if not each.startswith("SWARMBUS_DATABASE_CONFIGURATION"))
     spec = replace(server.spec, task=replace(task, container=replace(task.container, env=env)))
     return replace(server, spec=spec, previous_spec=spec)
 

@@ -23,7 +23,8 @@ from swarmbus.features.recovery.messages import READ_KIT_SECRETS, BackupReport, 
 from swarmbus.features.recovery.records import Loss, Mode, Settings, Status, UploadStatus
 from swarmbus.features.recovery.workflows import enable
 from swarmbus.features.volume_backups.core.cluster_jobs import override_settings
-from swarmbus.features.volume_backups.records import LOST_SNAPSHOT, UNREACHABLE_EXIT_CODE
+from swarmbus.features.volume_backups.core.policy_import import import_policy
+from swarmbus.features.volume_backups.records import UNREACHABLE_EXIT_CODE
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job
 from swarmbus.features.volume_backups.task_messages import format_inconsistency
@@ -377,7 +378,7 @@ def test_lost_volume_is_uploaded_once_and_fails_until_verified() -> None:
     cluster.become_leader()
     cluster.advance_time(5)
     [job] = cluster.jobs
-    assert (job.job_status.iteration, job.spec.task.container.env[-1]) == (iteration + 1, f"{LOST_SNAPSHOT}=a")
+    assert (job.job_status.iteration, import_policy(job.spec).run.lost_snapshot) == (iteration + 1, "a")
     assert not is_suspect(list_copies(cluster.state, status)[name], loss)
     cluster.finish_jobs(saved=(replace(lost, id="b"),))
     assert [(x.name, x.as_of) for x in cluster.report.items if x.is_failing] == [("data", 0)]

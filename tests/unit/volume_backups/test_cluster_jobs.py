@@ -24,12 +24,11 @@ from swarmbus.features.volume_backups.core.policy_import import import_policy
 from swarmbus.features.volume_backups.core.snapshot_selection import SnapshotSelector
 from swarmbus.features.volume_backups.core.status import find_recovery
 from swarmbus.features.volume_backups.core.stored_policies import list_policies, read_policy
-from swarmbus.features.volume_backups.policies import BackupRun
 from swarmbus.features.volume_backups.records import (
     CONSISTENT,
-    KEEP_CURRENT,
     RECOVERY_KEY,
     UNREACHABLE_EXIT_CODE,
+    BackupRun,
 )
 from swarmbus.features.volume_backups.spec.options import BackupOptions, build_backup_schedule
 from swarmbus.features.volume_backups.task_messages import ALREADY_PAUSED, EARLIER_INSTANT, format_inconsistency
@@ -162,10 +161,10 @@ def test_settings_of_admin_survive_reconciliation_and_new_destination(options, c
     run = BackupRun(upload="forced", keep_current="5.0")
     change_policy(swarm, JOB, lambda policy: replace(override_settings(policy, options), run=run), starts_run=True)
     spec = swarm.service(JOB).spec
-    assert KEEP_CURRENT in repr(spec.task.container.env)
+    assert import_policy(spec).run.keep_current
     assert (list_wanted_jobs(swarm.state, DESTINATION), spec.mode.schedule.cron) == ([spec], cron)
     [moved] = list_wanted_jobs(swarm.state, replace(DESTINATION, to="s3://host/new/c1"))
-    assert KEEP_CURRENT not in repr(moved.task.container.env)
+    assert not import_policy(moved).run.keep_current
     assert ("--still" in moved.task.container.command) is bool(options.stop)
     assert format_settings(import_policy(moved)) == format_settings(import_policy(spec)) | {"to": "s3://host/new/c1"}
 

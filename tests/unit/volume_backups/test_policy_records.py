@@ -9,8 +9,11 @@ from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.control.services import remove_service, update_service
 from swarmbus.features.volume_backups import controller
+from swarmbus.features.volume_backups.core.policy_import import import_policy
 from swarmbus.features.volume_backups.core.stored_policies import POLICIES, read_policy, update_policy
-from swarmbus.features.volume_backups.policies import BackupPolicy, BackupRun, JobOverrides, UpdatePolicyRequest
+from swarmbus.features.volume_backups.policies import BackupPolicy, JobOverrides, UpdatePolicyRequest
+from swarmbus.features.volume_backups.programs.upload_plans import read_job_settings
+from swarmbus.features.volume_backups.records import BackupRun, JobSettings
 from swarmbus.features.volume_backups.spec.options import BackupOptions, build_backup_schedule
 from swarmbus.features.volume_backups.workflows import policies
 from swarmbus.features.volume_backups.workflows.backup import get_backup_job, run_backup
@@ -19,16 +22,20 @@ from swarmbus.kit.messages.control import RemoveServiceRequest, UpdateServiceReq
 from swarmbus.kit.model.objects import SavedVolume, Secret
 from swarmbus.kit.model.ownership import get_owner_id
 from swarmbus.kit.model.security.system_secrets import build_secret_reference
-from swarmbus.kit.model.spec_edits import replace_container, replace_labels
+from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import Annotations, ReplicatedJob, SecretSpec, VolumeCopy
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.text import parse_assignments
+from swarmbus.kit.model.typed_data.report_types import NodeCapability
 from swarmbus.kit.model.workloads.constraints import HELD
+from swarmbus.kit.model.workloads.task_input import INPUT_VARIABLE, encode_input
 from swarmbus.kit.state.transaction import build_remove_op, build_update_op, create
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.operations.scaling import with_forced_update
 from tests.shell.databases.test_database_guards import ADMIN
 from tests.support.simulated.backup_policies import build_job, change_policy, record_migration, reopen_migration
 from tests.support.simulated.simulated_control import client_of
+from tests.unit.databases.test_task_input import report_capabilities
 from tests.unit.dispatcher.test_volume_pinning import a_database
 from tests.unit.recovery import test_enabled_backups as enabled
 from tests.unit.recovery.test_recovery_plan import Recovered, save
@@ -86,18 +93,43 @@ def migrated(swarm):
     return swarm
 
 
-def test_migration_stores_record_and_changes_only_label_of_job(swarm):
+def test_migration_gives_job_record_and_input_without_replacing_or_starting_run(swarm):
     before, tasks = swarm.service("job"), swarm.tasks("job")
     assert before.job_status.saved
     assert POLICIES.find(swarm.state, before.id) is None
+    assert (before.spec.task.container.env, before.spec.task.driver_options) == (ENVIRONMENT, {})
     swarm.write(record_migration(swarm.state))
     swarm.advance_time(1)
     after = swarm.service("job")
     assert POLICIES.read(swarm.state, after.id) == POLICY
     assert get_owner_id(after.spec) == POLICIES.find(swarm.state, after.id).id
-    assert replace(after, meta=before.meta, spec=replace_labels(after.spec, {})) == before
-    assert swarm.tasks("job") == tasks
+    assert (after.job_status, swarm.tasks("job")) == (before.job_status, tasks)
+    assert swarm.state.spec(after.id, after.spec_version).task == after.spec.task
+    assert after.spec.task.container.env == ("GOMAXPROCS=1",)
     assert build_job("job", POLICY, after.spec) == after.spec
+
+
+def test_program_reads_same_settings_from_both_forms(migrated, tmp_path):
+    job = migrated.service("job")
+    (tmp_path / "input").write_bytes(encode_input(job.spec.task.driver_options))
+    variables = parse_assignments(each.replace("{{.Service.ID}}", job.id) for each in ENVIRONMENT)
+    expected = JobSettings(retention_tag=f"swarmbus-job-{job.id}", tags=POLICY.tags, is_archive=True, run=POLICY.run)
+    assert read_job_settings({INPUT_VARIABLE: str(tmp_path / "input")}) == read_job_settings(variables) == expected
+
+
+def test_job_fails_without_its_file_instead_of_deleting_snapshots_of_others(tmp_path):
+    with pytest.raises(FileNotFoundError):
+        read_job_settings({INPUT_VARIABLE: str(tmp_path / "input")})
+
+
+def test_job_has_variables_while_any_node_has_previous_release(migrated):
+    tasks = migrated.tasks("job")
+    report_capabilities(migrated, NodeCapability.RUNTIMES)
+    task = migrated.service("job").spec.task
+    assert (sorted(task.container.env), task.driver_options) == (sorted(ENVIRONMENT), {})
+    report_capabilities(migrated, NodeCapability.RUNTIMES, NodeCapability.LOOPBACK_PORTS)
+    assert migrated.service("job").spec.task.container.env == ("GOMAXPROCS=1",)
+    assert migrated.tasks("job") == tasks
 
 
 def test_change_by_previous_leader_counts_until_migration_is_recorded(swarm):
@@ -123,7 +155,9 @@ def test_migration_keeps_settings_of_cluster_job_and_starts_no_upload():
     cluster.advance_time(5)
     [after] = cluster.jobs
     assert POLICIES.read(cluster.state, after.id).overrides == overrides
-    assert (after.spec.task, after.job_status) == (before.spec.task, before.job_status)
+    assert (import_policy(after.spec).run, after.job_status) == (import_policy(before.spec).run, before.job_status)
+    assert before.spec.task.container.env
+    assert not after.spec.task.container.env
     assert list(after.spec.annotations.labels) == ["swarmbus.owner"]
     cluster.store(replace(cluster.settings, mode=enabled.Mode.DISABLED))
     assert POLICIES.find(cluster.state, after.id) is None

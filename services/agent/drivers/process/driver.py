@@ -40,7 +40,7 @@ from swarmbus.agent.drivers.process import task as process_task
 from swarmbus.agent.drivers.process.builds.disks import find_missing_disk_requirement
 from swarmbus.agent.drivers.process.builds.task import BuildController, ProxiedController
 from swarmbus.agent.drivers.process.prepared_record import read_prepared_record
-from swarmbus.agent.drivers.process.spec import BUILD_OPTIONS, OPTIONS
+from swarmbus.agent.drivers.process.spec import LEADER_OPTIONS, OPTIONS
 from swarmbus.agent.drivers.process.storage import ProcessStorage
 from swarmbus.agent.drivers.process.taskd_client import TaskdClient, has_tasks
 from swarmbus.agent.drivers.task_files import TaskFileStore
@@ -116,7 +116,7 @@ class ProcessDriver:
         )
 
     def options(self) -> tuple[Option, ...]:
-        return (*OPTIONS, *BUILD_OPTIONS)
+        return (*OPTIONS, *LEADER_OPTIONS)
 
     async def fingerprint(self) -> AsyncGenerator[Fingerprint]:
         """Yield the driver's health and the resource limits that taskd can't enforce.

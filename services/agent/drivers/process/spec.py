@@ -54,6 +54,7 @@ from swarmbus.kit.model.workloads.confinement import CONFINED, find_confinement_
 from swarmbus.kit.model.workloads.driver_fields import NONE, find_unsupported_fields, get_non_default_fields
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.model.workloads.runtime_images import build_runtime_env_vars
+from swarmbus.kit.model.workloads.task_input import INPUT_OPTIONS
 from swarmbus.kit.runtime.dynamic_users import get_tasks_group_id, get_volumes_group_id
 from swarmbus.kit.runtime.host.local_address import LOOPBACK
 from swarmbus.kit.runtime.host.process_capabilities import RAISE_LIMITS, can_switch_users, find_missing_capabilities
@@ -71,10 +72,14 @@ OPTIONS: Final = (
         name="log_files_max", kind=OptionKind.INTEGER, default=str(LOG_FILES_MAX), meaning="number of log files to keep"
     ),
 )
-BUILD_OPTIONS: Final = (
+LEADER_OPTIONS: Final = (
     Option(name=BUILD_OPTION, kind=OptionKind.TEXT, default="", meaning="cache of a build; set by the leader"),
     Option(name=PROXY_OPTION, kind=OptionKind.TEXT, default="", meaning="use the node's proxy; set by the leader"),
     Option(name=NODES_OPTION, kind=OptionKind.TEXT, default="", meaning="hosts closed to a build; set by the leader"),
+    *(
+        Option(name=name, kind=OptionKind.TEXT, default="", meaning="JSON for $SWARMBUS_INPUT; set by the leader")
+        for name in INPUT_OPTIONS
+    ),
 )
 DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 SWARMBUS_BIN_DIR: Final = Path(sys.executable).parent
@@ -119,7 +124,7 @@ class PreparedTaskResources(Struct, frozen=True, kw_only=True):
     work_dir: Path
     """The default working directory."""
     files: Mapping[str, str]
-    """Environment variables that point to the task's secret and config directories."""
+    """Environment variables that point to the task's secrets, configs, and input."""
     hidden: tuple[Path, ...] = ()
     """The node's state directories, which are hidden from a sandboxed task."""
     state_dir: Path = Path("/")
@@ -298,7 +303,7 @@ def parse_stop_signal(container: ContainerSpec) -> int:
 
 def parse_log_limits(options: Mapping[str, str]) -> tuple[int, int]:
     """Return the maximum size and number of log files. Raises Unsupported or Rejected."""
-    values = read_options(DRIVER, (*OPTIONS, *BUILD_OPTIONS), options)
+    values = read_options(DRIVER, (*OPTIONS, *LEADER_OPTIONS), options)
     bytes_max, files_max = int(values["log_bytes_max"]), int(values["log_files_max"])
     if bytes_max < LOG_BYTES_MIN or files_max < LOG_FILES_MIN:
         raise Rejected(f"driver_options: logs need at least {LOG_FILES_MIN} files of {LOG_BYTES_MIN} bytes")

@@ -80,6 +80,7 @@ from swarmbus.kit.model.validation.secret_variables import find_secret_env_templ
 from swarmbus.kit.model.workloads.build_tasks import is_root_build
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.runtime_images import is_runtime_image
+from swarmbus.kit.model.workloads.task_input import INPUT_VARIABLE
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 from swarmbus.kit.runtime.log import Log
 from swarmbus.kit.runtime.threads import run_to_end
@@ -568,7 +569,7 @@ class ProcessController:
     def _write_secrets_and_configs(
         self, bundle: api.TaskBundle, ports: tuple[ChosenPort, ...], isolation: IsolationSettings | None
     ) -> dict[str, str]:
-        """Write secrets and configs, and return the variables that point to their directories, if there are any."""
+        """Write secrets, configs, and input, and return the variables that point to those that exist."""
         user = process_spec.get_effective_user(bundle.container, isolation)
         owner = (user.uid, user.gid) if user is not None else None
         try:
@@ -582,7 +583,11 @@ class ProcessController:
         except OSError as error:
             raise api.Rejected(f"cannot write the task's secrets and configs: {error}") from error
         top = self._files.get_task_directory(self._id)
-        paths = {task_files.SECRETS_VARIABLE: top / "secrets", task_files.CONFIGS_VARIABLE: top / "configs"}
+        paths = {
+            task_files.SECRETS_VARIABLE: top / "secrets",
+            task_files.CONFIGS_VARIABLE: top / "configs",
+            INPUT_VARIABLE: top / task_files.INPUT_FILE,
+        }
         return {name: str(path) for name, path in paths.items() if path.exists()}
 
     def _ensure_volume_directories(

@@ -8,12 +8,12 @@ import sys
 from typing import Final
 
 from swarmbus.cli.framework.command_registry import TrailingArgumentsMode, declare_command
-from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE, SETTINGS_VARIABLE
+from swarmbus.features.databases.task_contract import ARCHIVE_VARIABLE, DATA_VARIABLE
 from swarmbus.kit.errors import FailedPrecondition
 
 
 def _run_program(flags: argparse.Namespace) -> None:
-    if SETTINGS_VARIABLE not in os.environ and ARCHIVE_VARIABLE not in os.environ:
+    if DATA_VARIABLE not in os.environ and ARCHIVE_VARIABLE not in os.environ:
         return
     # The programs run for months, so replace this process with one that doesn't load the client and the commands.
     # With -P, the working directory isn't searched for modules.

@@ -274,7 +274,7 @@ class DatabaseUpdate:
             self._check_part("secret", secret_name, secrets[secret_name])
         if record.spec.has_network:
             self._check_part("network", definitions.get_network_name(name), network)
-        return spec
+        return derivation.with_readable_input(self._state, spec)
 
     def _check_part(self, noun: str, name: str, part: Secret | Network | None) -> None:
         database = self._request.database

@@ -1,7 +1,8 @@
 """The leader's loop that advances the status of databases, and makes their services follow it.
 
 ``admission.py`` builds the task templates with each change to a record, and uses the same functions for the rest of
-the specs. The loop changes only labels, placement, and the archiver's scale, so it never restarts a server.
+the specs. The loop changes only labels, placement, the archiver's scale, the input for later tasks, and the form of
+the input, so it never restarts a server.
 
 Invariants:
 
@@ -16,7 +17,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -28,18 +29,21 @@ from swarmbus.dispatcher.core.tasks.lifecycle import with_desired_state
 from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, needs_new_version, next_spec_version
 from swarmbus.features.databases.core import definitions, label_records, stored
 from swarmbus.features.databases.core.placement import can_run_database
-from swarmbus.features.databases.core.specs import LOST_ARCHIVE_CONSTRAINT, ORIGIN
-from swarmbus.features.databases.records import FIRST_NODE_LABEL, MEMBER_LABEL, DatabaseRecord
+from swarmbus.features.databases.core.specs import LOST_ARCHIVE_CONSTRAINT, build_configuration, encode_option
+from swarmbus.features.databases.records import FIRST_NODE_LABEL, MEMBER_LABEL, Configuration, DatabaseRecord, Origin
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_up, is_task_active
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Node, Object, Resource, Service, Task
 from swarmbus.kit.model.ownership import OWNER_LABEL, get_owner_id
+from swarmbus.kit.model.previous_release.database_variables import LABELS, with_variables, without_variables
+from swarmbus.kit.model.previous_release.nodes import has_changed_release, needs_variables
 from swarmbus.kit.model.retained_objects import RETAINED_LABEL
-from swarmbus.kit.model.spec_edits import add_labels, replace_labels, replace_task
+from swarmbus.kit.model.spec_edits import add_labels, replace_labels, replace_task, without_keys
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
+from swarmbus.kit.model.workloads.task_input import CONFIGURATION, ORIGIN, SETTINGS
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView, get_task_node
@@ -55,7 +59,8 @@ UNPLACED_CONSTRAINT: Final = "node.id==chosen-after-server"
 
 def with_server_status(spec: ServiceSpec, record: DatabaseRecord) -> ServiceSpec:
     status = record.status
-    spec = with_own_constraint(ORIGIN.write(spec, status.origin), status.server_constraint)
+    spec = _with_input(_with_input(spec, CONFIGURATION, build_configuration(record.spec)), ORIGIN, status.origin)
+    spec = with_own_constraint(spec, status.server_constraint)
     spec = _with_label(spec, RELOADED_SECRET_LABEL, " ".join(status.password_ids))
     return _release(spec) if status.is_removing else spec
 
@@ -76,9 +81,26 @@ def _release(spec: ServiceSpec) -> ServiceSpec:
     return replace(_with_label(spec, RETAINED_LABEL, ""), mode=Replicated(replicas=0))
 
 
+def _with_entry(entries: Mapping[str, str], name: str, value: str) -> dict[str, str]:
+    return {**entries, name: value} if value else without_keys(entries, name)
+
+
 def _with_label(spec: ServiceSpec, name: str, value: str) -> ServiceSpec:
-    others = {key: text for key, text in spec.annotations.labels.items() if key != name}
-    return replace_labels(spec, {**others, name: value} if value else others)
+    return replace_labels(spec, _with_entry(spec.annotations.labels, name, value))
+
+
+def _with_input(spec: ServiceSpec, option: str, value: Configuration | Origin | None) -> ServiceSpec:
+    """Set an input for later tasks. A template with the variables of 0.5.0 reads it from a label."""
+    text, options = "" if value is None or value == Configuration() else encode_option(value), spec.task.driver_options
+    if SETTINGS in options:
+        spec, text = replace_task(spec, driver_options=_with_entry(options, option, text)), ""
+    return _with_label(spec, LABELS[option], text)
+
+
+def with_readable_input(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
+    """Return a spec whose settings every node can read. A server's then needs ``with_server_status``."""
+    convert = with_variables if needs_variables(view.cluster, view.nodes.values()) else without_variables
+    return replace(spec, task=convert(spec.task))
 
 
 def with_own_constraint(spec: ServiceSpec, constraint: str) -> ServiceSpec:
@@ -93,7 +115,7 @@ def with_own_constraint(spec: ServiceSpec, constraint: str) -> ServiceSpec:
 
 def _without_first_start(spec: ServiceSpec) -> ServiceSpec:
     is_placed = FIRST_NODE_LABEL in spec.annotations.labels
-    return ORIGIN.write(with_own_constraint(spec, "") if is_placed else spec, None)
+    return _with_input(with_own_constraint(spec, "") if is_placed else spec, ORIGIN, None)
 
 
 def restore_without_origin(obj: Object, _backed_up_at: float) -> Object:
@@ -200,7 +222,7 @@ class DatabaseLoop:
                 return (self._names[service.id],) if service.id in self._names else ()
             case LocalVolume() as volume if definitions.get_archived_volume(volume.name):
                 return self._list_keys()
-            case Node() as node if event.new is None or not is_node_up(node):
+            case Node() as node if event.new is None or not is_node_up(node) or has_changed_release(event.old, node):
                 return self._list_keys()
             case Cluster():
                 return self._list_keys()
@@ -247,10 +269,12 @@ def _list_writes(
                     current.spec if is_current else label_records.without_record_labels(template)
                 ).annotations
                 yield replace(template, annotations=annotations)
+        # A stopped server keeps its version for the same reason. It is converted before it gets its next task.
+        wanted = current.spec if record.spec.is_stopped else with_readable_input(view, current.spec)
         if service is server:
-            wanted = with_server_status(current.spec, record)
+            wanted = with_server_status(wanted, record)
         else:
-            wanted = with_archiver_status(view, current.spec, record, server, archiver)
+            wanted = with_archiver_status(view, wanted, record, server, archiver)
         if wanted != current.spec:
             yield from _change_spec(view, current, wanted)
         elif gains_owner:

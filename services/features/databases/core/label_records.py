@@ -17,12 +17,13 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.core import definitions
 from swarmbus.features.databases.core.placement import list_architectures
-from swarmbus.features.databases.core.specs import LOST_ARCHIVE_CONSTRAINT, ORIGIN
+from swarmbus.features.databases.core.specs import LOST_ARCHIVE_CONSTRAINT
 from swarmbus.features.databases.objects import DEFINITION_LABEL, REMOTE_BACKUP_LABEL
 from swarmbus.features.databases.records import (
     FIRST_NODE_LABEL,
     Database,
     DatabaseRecord,
+    Origin,
     RemoteBackup,
     Runtime,
     Status,
@@ -30,17 +31,20 @@ from swarmbus.features.databases.records import (
 from swarmbus.features.databases.task_contract import PROGRAM, Program
 from swarmbus.kit.model.networking.host_names import to_host_name
 from swarmbus.kit.model.objects import Service, SpecVersion, get_spec_stack
+from swarmbus.kit.model.previous_release.database_variables import LABELS
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
-from swarmbus.kit.model.spec_edits import add_labels
+from swarmbus.kit.model.spec_edits import add_labels, without_keys
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.typed_data.keys import MalformedValue, ServiceKey
 from swarmbus.kit.model.workloads.confinement import is_confined
 from swarmbus.kit.model.workloads.leases import LEASE_SCOPE_LABEL
 from swarmbus.kit.model.workloads.spec_equivalence import RELOADED_SECRET_LABEL
+from swarmbus.kit.model.workloads.task_input import ORIGIN
 
 DEFINITION: Final = ServiceKey(DEFINITION_LABEL, Decoder(Database))
 _REMOTE_BACKUP: Final = ServiceKey(REMOTE_BACKUP_LABEL, Decoder(RemoteBackup))
+_ORIGIN: Final[ServiceKey[Origin]] = ServiceKey(LABELS[ORIGIN], Decoder(Origin))
 REMOVING_LABEL: Final = "swarmbus.database.removing"
 _SERVER_COMMANDS: Final = ((*PROGRAM, Program.SERVE), (PROGRAM[0], REDACTED_VALUE))
 """A server's command, as it is stored and as a viewer sees it."""
@@ -57,8 +61,7 @@ def with_record_labels(server: ServiceSpec, record: DatabaseRecord) -> ServiceSp
 
 
 def without_record_labels[SpecT: (ServiceSpec, SpecVersion)](spec: SpecT) -> SpecT:
-    dropped = {DEFINITION_LABEL, REMOTE_BACKUP_LABEL, REMOVING_LABEL}
-    labels = {name: value for name, value in spec.annotations.labels.items() if name not in dropped}
+    labels = without_keys(spec.annotations.labels, DEFINITION_LABEL, REMOTE_BACKUP_LABEL, REMOVING_LABEL)
     return replace(spec, annotations=replace(spec.annotations, labels=labels))
 
 
@@ -66,7 +69,7 @@ def import_record(server: ServiceSpec, archiver: Service | None) -> DatabaseReco
     """Return the record of a server that has ``DEFINITION``. Raises InvalidDefinition."""
     database = _parse_database(server)
     labels = server.annotations.labels
-    origin = ORIGIN.read(server)
+    origin = _ORIGIN.read(server)
     if definitions.get_source_volume(origin) not in {"", *(x.source for x in definitions.list_whole_mounts(server))}:
         origin = None
     runtime = Runtime(image=server.task.container.image, architectures=list_architectures(server))

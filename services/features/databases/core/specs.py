@@ -5,8 +5,8 @@ Invariants:
 - An update stops the old task first, and is never rolled back, because an earlier spec may have earlier data.
 - At most one server runs on a volume.
 - An update of members pauses at the first that fails, so that the others keep serving.
-- Only the origin label permits a server to fill an empty volume. The task template refers to the label instead of
-  containing its value, so the leader can remove the origin without restarting the server.
+- Only the origin in its input permits a server to fill an empty volume. ``derivation.py`` adds the origin and the
+  configuration, which can change without restarting the server.
 """
 
 from __future__ import annotations
@@ -48,10 +48,8 @@ from swarmbus.features.databases.records import (
     ADMIN_LABEL,
     APP_DATABASE,
     APP_ROLE,
-    CONFIGURATION_LABEL,
     MEMBER_LABEL,
     MEMBERS,
-    ORIGIN_LABEL,
     Configuration,
     Database,
     Engine,
@@ -69,7 +67,6 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import DependencyCondition, FailureAction, MountType
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, get_volume_base_name
 from swarmbus.kit.model.syntax.image_names import is_stack_name
-from swarmbus.kit.model.typed_data.keys import ServiceKey
 from swarmbus.kit.model.validation.validate import FILE_NAME_LENGTH_MAX
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.confinement import CONFINED
@@ -77,6 +74,7 @@ from swarmbus.kit.model.workloads.constraints import KEYS, is_known_key, parse_c
 from swarmbus.kit.model.workloads.isolation import ADVISORY_READ_ONLY_LABEL, PROCESS_ISOLATION
 from swarmbus.kit.model.workloads.leases import LEASE_HOLDER, LEASE_LABEL, LEASE_SCOPE_LABEL, ROUTE_TO_LABEL
 from swarmbus.kit.model.workloads.stack_expiry import EXPIRY_LABEL, expiry_label_value, group_label_value
+from swarmbus.kit.model.workloads.task_input import SETTINGS
 from swarmbus.kit.model.workloads.task_reports import with_status_command
 
 LOOPBACK: Final = "127.0.0.1"
@@ -86,8 +84,6 @@ MEMORY_BYTES_MIN: Final = {Engine.POSTGRES: 128 << 20, Engine.VALKEY: 64 << 20}
 HISTORY_DAYS_MAX: Final = 365
 LOST_ARCHIVE_CONSTRAINT: Final = "node.id==removed-with-archive"
 """Matches no node. It is stored in an archiver from the removal of its node until its move."""
-ORIGIN: Final[ServiceKey[Origin]] = ServiceKey(ORIGIN_LABEL, msgspec.json.Decoder(Origin))
-_CONFIGURATION: Final = ServiceKey(CONFIGURATION_LABEL, msgspec.json.Decoder(Configuration))
 
 _NAME: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9_-]*[a-zA-Z0-9])?")
 _RESTART: Final = specs.RestartPolicy(delay_s=2.0, backoff_factor=2.0, delay_max_s=30.0)
@@ -213,10 +209,6 @@ def build_configuration(database: Database) -> Configuration:
 
 
 def build_server_spec(database: Database, references: References, origin: Origin | None = None) -> specs.ServiceSpec:
-    base = build_annotations(database, database.name)
-    labels = base.labels | ORIGIN.encode(origin)
-    if (configuration := build_configuration(database)) != Configuration():
-        labels |= _CONFIGURATION.encode(configuration)
     chosen = select_valid_settings(database.engine, database.settings)
     settings = ServerSettings(
         name=database.name,
@@ -235,10 +227,8 @@ def build_server_spec(database: Database, references: References, origin: Origin
     if source := get_source_volume(origin):
         mounts[contract.SOURCE_VARIABLE] = replace(_build_mount(source, SOURCE_TARGET), read_only=True)
     task = _build_task(database, references, Program.SERVE, settings, mounts)
-    labeled = {contract.CONFIGURATION_VARIABLE: CONFIGURATION_LABEL, contract.ORIGIN_VARIABLE: ORIGIN_LABEL}
     container = replace(
         task.container,
-        env=(*task.container.env, *(f'{name}={{{{index .Service.Labels "{x}"}}}}' for name, x in labeled.items())),
         stop_grace_period_s=contract.STOP_GRACE_PERIOD_S,
         health_check=contract.HEALTH_CHECKS[database.engine],
     )
@@ -255,7 +245,7 @@ def build_server_spec(database: Database, references: References, origin: Origin
         placement=replace(task.placement, constraints=database.constraints),
         networks=tuple(replace(each, aliases=aliases) for each in task.networks),
     )
-    spec = _build_service(database, replace(base, labels=labels), task)
+    spec = _build_service(database, build_annotations(database, database.name), task)
     spec = replace(spec, endpoint=specs.EndpointSpec(ports=(port,)))
     return _with_members(spec, database) if database.instance.generation else spec
 
@@ -367,11 +357,10 @@ def _build_task(
 ) -> specs.TaskSpec:
     """Return the settings that both services have. ``mounts`` is keyed by the variable that gets the volume's path."""
     labels = {STACK_LABEL: database.stack}
-    paths = (_format_path_variable(name, each.source, labels) for name, each in mounts.items())
     container = specs.ContainerSpec(
         image=references.image,
         command=(*contract.PROGRAM, program.value),
-        env=(f"{contract.SETTINGS_VARIABLE}={_encode(settings)}", *paths),
+        env=tuple(_format_path_variable(name, each.source, labels) for name, each in mounts.items()),
         mounts=tuple(mounts.values()),
         secrets=tuple(
             specs.SecretReference(
@@ -387,7 +376,12 @@ def _build_task(
     platforms = tuple(specs.Platform(os="linux", architecture=each) for each in references.architectures)
     placement = specs.Placement(max_replicas=1, platforms=platforms)
     return specs.TaskSpec(
-        driver="process", container=container, restart=_RESTART, placement=placement, networks=networks
+        driver="process",
+        driver_options={SETTINGS: encode_option(settings)},
+        container=container,
+        restart=_RESTART,
+        placement=placement,
+        networks=networks,
     )
 
 
@@ -399,7 +393,7 @@ def _build_mount(volume: str, target: str) -> specs.Mount:
     return specs.Mount(type=MountType.VOLUME, source=volume, target=target, labels={PIN_LABEL: "yes"})
 
 
-def _encode(value: Value) -> str:
+def encode_option(value: Value) -> str:
     return msgspec.json.encode(value, order="deterministic").decode()
 
 

@@ -1,4 +1,4 @@
-"""Reads the variables and the secrets of the task that a program runs in."""
+"""Reads the input, the variables, and the secrets of the task that a program runs in."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import os
 from pathlib import Path
 
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
+from swarmbus.kit.model.previous_release.database_variables import VARIABLES
 from swarmbus.kit.model.syntax.json_decoding import decode_json
+from swarmbus.kit.model.workloads.task_input import INPUT_VARIABLE, encode_input
 
 
 def get_variable(name: str) -> str:
@@ -17,6 +19,14 @@ def get_variable(name: str) -> str:
 
 def decode_variable[T](name: str, kind: type[T]) -> T:
     return decode_json(get_variable(name), kind, InvalidArgument, f"${name} is invalid")
+
+
+def read_input[T](kind: type[T]) -> T:
+    if path := os.environ.get(INPUT_VARIABLE):
+        data = Path(path).read_bytes()
+    else:  # The task has the template of 0.5.0, whose agent may also have started it.
+        data = encode_input({option: os.environ.get(name, "") for option, name in VARIABLES.items()})
+    return decode_json(data, kind, InvalidArgument, "the task's input is invalid")
 
 
 def get_runtime(name: str) -> Path:

@@ -22,9 +22,10 @@ from swarmbus.features.databases.core.cluster_backups import list_claimed_volume
 from swarmbus.features.volume_backups.core.cluster_jobs import choose_default_schedule, name_cluster_repository
 from swarmbus.features.volume_backups.core.cluster_location import ClusterDestination
 from swarmbus.features.volume_backups.core.stored_policies import list_policies, list_saved_policies
-from swarmbus.features.volume_backups.policies import BackupPolicy, BackupRun, JobOverrides, StoredPolicy
+from swarmbus.features.volume_backups.policies import BackupPolicy, JobOverrides, StoredPolicy
 from swarmbus.features.volume_backups.records import (
     CLUSTER_RETENTION,
+    BackupRun,
 )
 from swarmbus.features.volume_backups.spec.options import build_backup_schedule
 from swarmbus.kit.model.objects import Config, LocalVolume, Object, Service, select_objects

@@ -23,13 +23,15 @@ from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key,
 from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.lifecycle import NewId, with_desired_state
 from swarmbus.dispatcher.core.tasks.replacement import build_replacement_task
+from swarmbus.dispatcher.core.versions.specs import list_unstored_templates, next_spec_version
 from swarmbus.features.volume_backups.core.stored_policies import POLICIES, attach_policy, list_policies, read_policy
 from swarmbus.features.volume_backups.policies import BackupPolicy
 from swarmbus.features.volume_backups.records import RESTORE_TEST_LABEL
 from swarmbus.features.volume_backups.system_tasks import Backup, get_snapshots, is_cluster_job, is_same_repository
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_active
-from swarmbus.kit.model.objects import Cluster, JobStatus, Service, Task
+from swarmbus.kit.model.objects import Cluster, JobStatus, Node, Service, Task
+from swarmbus.kit.model.previous_release.nodes import has_changed_release
 from swarmbus.kit.model.spec_edits import replace_labels
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, TaskState
@@ -47,7 +49,7 @@ _NEW_TERM: Final = "new term"
 
 class VolumeBackupLoop:
     name = "backups"
-    tables = frozenset({Table.TASK, Table.SERVICE, Table.CLUSTER})
+    tables = frozenset({Table.TASK, Table.SERVICE, Table.CLUSTER, Table.NODE})
 
     def __init__(self, new_id: NewId) -> None:
         self._new_id = new_id
@@ -61,7 +63,8 @@ class VolumeBackupLoop:
 
     def on_store_event(self, view: PlannerView, event: ObjectChangeEvent) -> Iterable[Key]:
         is_new_job = isinstance(event.new, Service) and event.old is None and event.new.spec.task.copies
-        return (_IMPORT,) if is_new_job or isinstance(event.new, Cluster) else ()
+        is_upgrade = isinstance(event.new, Node) and has_changed_release(event.old, event.new)
+        return (_IMPORT,) if is_new_job or is_upgrade or isinstance(event.new, Cluster) else ()
 
     def on_task_change(self, view: PlannerView, task: Task, old: Task | None, new: Task | None) -> Iterable[Key]:
         return (task.id,) if new is not None and _is_starting_or_has_snapshots(task) else ()
@@ -104,11 +107,15 @@ class VolumeBackupLoop:
 
 
 def _reconcile_records(view: StoreView, key: Key) -> Iterator[AtomicWriteStep]:
-    """Give each job a record. Only its labels change, so it keeps its tasks and its history, and doesn't run."""
+    """Give each job a record, and input that every node can read. It keeps its tasks and its history, and doesn't run."""
     for stored in list_policies(view):
         spec, puts = attach_policy(view, stored.job.id, stored.job.spec, stored.policy)
         if puts or spec != stored.job.spec:
-            yield AtomicWriteStep(key=key, puts=(*puts, replace(stored.job, spec=spec)))
+            version = (
+                stored.job.spec_version if spec.task == stored.job.spec.task else next_spec_version(view, stored.job)
+            )
+            job = replace(stored.job, spec=spec, spec_version=version)
+            yield AtomicWriteStep(key=key, puts=(*puts, job, *list_unstored_templates(view, job)))
     if key == _NEW_TERM:  # At any other time, a restore may have stored a record ahead of its job.
         for record in view.resources.values():
             if (job_id := POLICIES.get_key(record)) and job_id not in view.services:

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.features.volume_backups.policies import BackupPolicy
-from swarmbus.features.volume_backups.records import JOB_TAG_PREFIX
+from swarmbus.features.volume_backups.records import JOB_ID, JOB_TAG_PREFIX
 from swarmbus.features.volume_backups.spec.destinations import (
     HINT,
     format_retention,
@@ -23,7 +23,7 @@ from swarmbus.kit.errors import InvalidArgument
 from swarmbus.kit.model.specs import CronSchedule, VolumeCopy
 
 _NONE: Final = "none"
-_OWN_SNAPSHOTS: Final = JOB_TAG_PREFIX + "{{.Service.ID}}"
+_OWN_SNAPSHOTS: Final = JOB_TAG_PREFIX + JOB_ID
 
 
 def build_default_policy(copy: VolumeCopy, repository: str) -> BackupPolicy:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from swarmbus.features.volume_backups import records
-from swarmbus.features.volume_backups.policies import BackupPolicy, BackupRun, JobOverrides
+from swarmbus.features.volume_backups.policies import BackupPolicy, JobOverrides
+from swarmbus.features.volume_backups.previous_release import parse_variables
 from swarmbus.features.volume_backups.system_tasks import get_backup
 from swarmbus.kit.model.specs import ReplicatedJob, ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
+from swarmbus.kit.model.syntax.json_decoding import decode_json_or_none
 from swarmbus.kit.model.text import parse_assignments
+from swarmbus.kit.model.workloads.task_input import SETTINGS
 
 
 def import_policy(job: ServiceSpec) -> BackupPolicy:
@@ -17,7 +20,7 @@ def import_policy(job: ServiceSpec) -> BackupPolicy:
     backup = get_backup(job)
     container = job.task.container
     mode = job.mode if isinstance(job.mode, ReplicatedJob) else ReplicatedJob()
-    env = parse_assignments(container.env)
+    given = decode_json_or_none(job.task.driver_options.get(SETTINGS, ""), records.JobSettings)
     secrets = {reference.target.name: reference.secret_name for reference in container.secrets}
     secrets.pop(records.BACKUP_SERVER_SECRET, None)
     keys: dict[str, str] = {
@@ -34,16 +37,8 @@ def import_policy(job: ServiceSpec) -> BackupPolicy:
         keys=keys,
         schedule=mode.schedule,
         keep=backup.keep,
-        retention_tag=env.get(records.RETENTION_TAG, ""),
-        tags=tuple(filter(None, env.get(records.EXTRA_TAGS, "").split(","))),
-        is_archive=records.IS_ARCHIVE in env,
         image=container.image,
         is_cluster=is_background_copy(job.task),
         overrides=replace(JobOverrides(), **{name: value for name, value in settings.items() if name in overridden}),
-        run=BackupRun(
-            request=env.get(records.REQUEST, ""),
-            upload=env.get(records.SKIP_UNCHANGED, ""),
-            keep_current=env.get(records.KEEP_CURRENT, ""),
-            lost_snapshot=env.get(records.LOST_SNAPSHOT, ""),
-        ),
+        **asdict(given or parse_variables(parse_assignments(container.env))),
     )

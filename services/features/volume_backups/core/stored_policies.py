@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.dispatcher.core.base.results import RequestResult
 from swarmbus.dispatcher.core.control.services import create_service, update_service
-from swarmbus.features.volume_backups.core.job_specs import build_job_spec
+from swarmbus.features.volume_backups.core.job_specs import build_job_spec, with_job_input
 from swarmbus.features.volume_backups.core.policy_import import import_policy
 from swarmbus.features.volume_backups.policies import BackupPolicy, StoredPolicy, UpdatePolicyRequest
 from swarmbus.features.volume_backups.records import OVERRIDES_LABEL, POLICIES_KIND, RESTORE_TEST_LABEL
@@ -26,7 +26,8 @@ from swarmbus.kit.messages.control import CreateServiceRequest, UpdateServiceReq
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Object, Resource, Service, select_objects
 from swarmbus.kit.model.ownership import OWNER_LABEL
-from swarmbus.kit.model.spec_edits import add_labels, replace_labels, replace_task
+from swarmbus.kit.model.previous_release.nodes import needs_variables
+from swarmbus.kit.model.spec_edits import add_labels, replace_labels, replace_task, without_keys
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.constraints import HELD
 from swarmbus.kit.state.transaction import build_write_op
@@ -55,8 +56,9 @@ def list_saved_policies(objects: Collection[Object]) -> list[StoredPolicy]:
 def attach_policy(
     view: StoreView, job_id: str, spec: ServiceSpec, policy: BackupPolicy
 ) -> tuple[ServiceSpec, tuple[Object, ...]]:
-    """Return a job's spec with its owner, and the objects to write with it."""
-    labels = {key: value for key, value in spec.annotations.labels.items() if key != OVERRIDES_LABEL}
+    """Return a job's spec with its input and its owner, and the objects to write with it."""
+    spec = with_job_input(spec, job_id, policy, has_variables=needs_variables(view.cluster, view.nodes.values()))
+    labels = without_keys(spec.annotations.labels, OVERRIDES_LABEL)
     if (view.cluster and view.cluster.migrated) or POLICIES.find(view, job_id):  # A restore can bring a record earlier.
         writes = () if POLICIES.read(view, job_id) == policy else POLICIES.build(view, job_id, policy)
         return replace_labels(spec, labels | {OWNER_LABEL: f"{POLICIES_KIND}:{job_id}"}), writes

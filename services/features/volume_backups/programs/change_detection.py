@@ -33,7 +33,7 @@ class UploadRecord(Value, frozen=True, kw_only=True):
     read_all_at: float = 0.0
     """When an upload last read every file."""
     lost_snapshot: str = ""
-    """The value of ``LOST_SNAPSHOT`` in that upload."""
+    """The value of ``BackupRun.lost_snapshot`` in that upload."""
     at: float = 0.0
     fingerprint: str = ""
     """Covers the data and the job's settings."""

@@ -11,7 +11,7 @@ Invariants:
 
 - Only accepted snapshots are treated as backups (``Repository.snapshots``). Snapshots from releases that don't use
   ``PENDING`` are treated as accepted.
-- A repository is created at a destination where one existed before only on request (``records.SKIP_UNCHANGED``).
+- A repository is created at a destination where one existed before only on request (``BackupRun.upload``).
 - At the cluster's destination, listing, verifying, and restoring write nothing to the destination, and ignore its locks.
 """
 
@@ -47,6 +47,7 @@ from swarmbus.features.volume_backups.programs.bookmarks import BookmarkStore
 from swarmbus.features.volume_backups.programs.cluster_login import log_in
 from swarmbus.features.volume_backups.programs.restic_process import ResticProcess, parse_json_line
 from swarmbus.features.volume_backups.programs.unreadable_files import list_unreadable_files
+from swarmbus.features.volume_backups.programs.upload_plans import read_job_settings
 from swarmbus.features.volume_backups.spec.destinations import (
     BUCKET_HINT,
     NodeDestination,
@@ -158,11 +159,11 @@ class ResticRepository:
             key_file = self._secrets / records.KEY
         elif hides_name:
             self.directory_name = name_directory(key_file.read_text().strip(), name)
-        self.own_tag = environment.get(records.RETENTION_TAG, "")
-        self._extra_tags = environment.get(records.EXTRA_TAGS, "").split(",")
+        settings = read_job_settings(environment)
+        self.own_tag, self._extra_tags, self.requests = settings.retention_tag, settings.tags, settings.run
         self.series = find_tag_value(self._extra_tags, records.SERIES_TAG_PREFIX)
         self.destination_id = hashlib.sha256(f"{where}/{self.directory_name}".encode()).hexdigest()[:TOKEN_LENGTH]
-        self.is_archive = records.IS_ARCHIVE in environment
+        self.is_archive = settings.is_archive
         runtime = environment.get(f"SWARMBUS_RUNTIME_{records.RESTIC_RUNTIME.upper()}")
         self._restic = f"{runtime}/bin/restic" if runtime else "restic"
         self._where = where
@@ -188,7 +189,7 @@ class ResticRepository:
         """
         self.was_opened = self._seen.exists() and self._seen.read_text() == where
         """Whether an earlier command on this node has opened the repository."""
-        self._request = environment.get(records.SKIP_UNCHANGED, "") + environment.get(records.LOST_SNAPSHOT, "")
+        self._request = self.requests.upload + self.requests.lost_snapshot
         self._request_file = self._cache / f"{self.destination_id}.request"
         self._new_meaning_marker = self._cache / f"{self.destination_id}.bucket"
         self._has_new_meaning = False
@@ -406,7 +407,7 @@ class ResticRepository:
         process = self._run_until_exit_or_stall(*_LIST, "--no-lock", is_urgent=True)
         listing = SnapshotListing([], [], [], is_partial=False)
         if process.code and process.is_repository_missing:
-            if self.was_opened and not (self.is_requested or self.environment.get(records.LOST_SNAPSHOT)):
+            if self.was_opened and not (self.is_requested or self.requests.lost_snapshot):
                 step = "enable the backups again" if self._request else f"remove {self._seen} on the volume's node"
                 raise Unavailable(
                     f"the repository of {self.name} is missing from {self._where}: check that its disk is mounted, or"

@@ -8,8 +8,8 @@ Invariants:
 
 - After a job's integrity check finds damage, every run fails and deletes no backups until a check of all data passes.
   Cluster jobs run no check, because the leader checks their repositories.
-- The retention policy deletes only snapshots of the volume's branch (``core/branches.py``). If the job sets
-  ``RETENTION_TAG``, it deletes only the job's own.
+- The retention policy deletes only snapshots of the volume's branch (``core/branches.py``). If the job has a
+  retention tag, it deletes only the job's own.
 - A snapshot that may mix different moments has the tag ``INCONSISTENT`` and a warning (``instant_uploads.py``).
 """
 
@@ -69,9 +69,9 @@ _CLUSTER_PRUNE_INTERVAL: Final = 240
 _ABANDONED_S: Final = 7 * 86400.0
 """The age at which the pending snapshot of another writer is deleted."""
 _REQUEST_LIFETIME_S: Final = 86400.0
-"""How long ``KEEP_CURRENT`` waits for a backup that succeeds."""
+"""How long ``BackupRun.keep_current`` waits for a backup that succeeds."""
 _REQUEST_TAG: Final = "swarmbus-kept-"
-"""Tag prefix of a snapshot. The value of ``KEEP_CURRENT`` follows, so that the request applies only once."""
+"""Tag prefix of a snapshot. The value of ``BackupRun.keep_current`` follows, so that the request applies only once."""
 
 
 def check_repository_usable(repository: ResticRepository) -> None:
@@ -101,7 +101,7 @@ def back_up_volume(
         if plan.skip_reason:
             print(f"nothing was uploaded: {plan.skip_reason}", flush=True)
             return None
-        if os.environ.get(records.SKIP_UNCHANGED):
+        if repository.requests.upload:
             upload = _upload_if_changed(repository, directory, plan, keep, now, is_quiesced=is_quiesced)
         else:
             plan = UploadPlan(tags=plan.tags)
@@ -129,7 +129,7 @@ def _upload_if_changed(
     if (newest := next(own, None)) is None or newest.token != last.token or newest.supersedes:
         last = last.invalidate()
     data = fingerprint_tree(directory) if plan.fingerprint is None else plan.fingerprint
-    requests = [os.environ.get(each) for each in (records.SKIP_UNCHANGED, records.KEEP_CURRENT, records.LOST_SNAPSHOT)]
+    requests = msgspec.structs.replace(repository.requests, request="")
     inputs = (data, repository.fingerprint_settings(), requests, keep, is_quiesced)
     fingerprint = hashlib.sha256(msgspec.json.encode(inputs)).hexdigest()
     if data and fingerprint == last.fingerprint and last.saved is not None and not last.is_full_read_due(now):
@@ -164,7 +164,7 @@ def _upload(
     known = last.backups if opened is None else opened.backups
     earlier = [each for each in known if each.series == repository.series]
     bookmarks = repository.open_bookmarks(directory).read()
-    lost_snapshot = os.environ.get(records.LOST_SNAPSHOT, "")
+    lost_snapshot = repository.requests.lost_snapshot
     is_repair = lost_snapshot != last.lost_snapshot  # No earlier snapshot is then known to be intact.
     reads_all = is_repair or (last.is_full_read_due(now) and not (is_quiesced or repository.is_archive))
     uploader = _Uploader(repository, directory, earlier, plan.tags, now, reads_all=reads_all, is_quiesced=is_quiesced)
@@ -264,7 +264,7 @@ def _read_hook() -> tuple[str, float]:
 def _describe_run(
     repository: ResticRepository, volume: Path, earlier: Sequence[Snapshot], bookmarks: Sequence[Bookmark], now: float
 ) -> Run:
-    command = os.environ.get(records.REQUEST, "")
+    command = repository.requests.request
     served = repository.upload_record.with_name(f"{repository.directory_name}.command")
     request = Request.SCHEDULE
     if command not in {"", read_text_or_empty(served)}:
@@ -290,7 +290,7 @@ def _record_lineage(
     repository: ResticRepository, directory: Path, earlier: Sequence[Snapshot], now: float
 ) -> tuple[Lineage, tuple[str, ...]]:
     """Bookmark the next snapshot in the volume, and return its lineage and tags."""
-    request = os.environ.get(records.KEEP_CURRENT, "")
+    request = repository.requests.keep_current
     is_requested = bool(request) and now < float(request) + _REQUEST_LIFETIME_S
     is_empty = all(each.name == "lost+found" for each in directory.iterdir())
     legacy = earlier[-1] if earlier and not earlier[-1].lineage.number else None

@@ -16,10 +16,10 @@ from swarmbus.features.volume_backups.policies import (
     LIST_POLICIES,
     UPDATE_POLICY,
     BackupPolicy,
-    BackupRun,
     StoredPolicy,
     UpdatePolicyRequest,
 )
+from swarmbus.features.volume_backups.records import BackupRun
 from swarmbus.features.volume_backups.spec.destinations import format_retention
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows.repositories import open_repository

@@ -15,10 +15,12 @@ from msgspec.structs import fields, replace
 
 from swarmbus.kit.model import scaling_specs, specs
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import without_keys
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import list_source_names
 from swarmbus.kit.model.workloads.confinement import is_confined
+from swarmbus.kit.model.workloads.task_input import INPUT_OPTIONS
 
 DECLARED_FIELDS: Mapping[type[Struct], str] = {
     specs.ServiceSpec: "annotations task mode update rollback endpoint depends_on rebalance spelled_out autoscale metrics",
@@ -125,7 +127,7 @@ def _find_driver_access_settings(task: TaskSpec) -> Iterator[str]:
         container = replace(container, isolation=_DEFAULT_CONTAINER.isolation)
     elif task.driver != "docker":
         yield f"driver {task.driver}"
-    if task.driver_options not in _NETWORKS:
+    if without_keys(task.driver_options, *INPUT_OPTIONS) not in _NETWORKS:
         yield "driver options"
     if task.log_driver.name not in _LOG_DRIVERS:
         yield f"log driver {task.log_driver.name}"

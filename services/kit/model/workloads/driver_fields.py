@@ -20,6 +20,7 @@ from swarmbus.kit.model.storage.local_volumes import without_pin_labels
 from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION, PROXY_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED
+from swarmbus.kit.model.workloads.task_input import INPUT_OPTIONS
 
 SANDBOX: Final = "sandbox"
 """The isolation mode that gives a process its own namespaces."""
@@ -57,7 +58,7 @@ _SANDBOX_MOUNTS: Final = {
 }
 _LOGS: Final = frozenset({"log_bytes_max", "log_files_max"})
 OPTIONS: Final[Mapping[str, frozenset[str]]] = {
-    "process": _LOGS | {BUILD_OPTION, NODES_OPTION, PROXY_OPTION},
+    "process": _LOGS | {BUILD_OPTION, NODES_OPTION, PROXY_OPTION, *INPUT_OPTIONS},
     "oci": _LOGS | {"network"},
     "docker": frozenset({"network"}),
 }

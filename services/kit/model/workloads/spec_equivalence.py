@@ -1,8 +1,9 @@
 """Determines whether a task is up to date with its service's spec. Code that replaces tasks and code that waits for
 convergence both use this rule.
 
-Changes to placement, registry credentials, or volume pinning don't restart tasks, and neither do the gateway options of
-a port. The dispatcher checks placement separately (``dispatcher/core/orchestrator/update_progress.py``).
+Changes to placement, registry credentials, volume pinning, or the input for later tasks don't restart tasks, and neither
+do the gateway options of a port. The dispatcher checks placement separately
+(``dispatcher/core/orchestrator/update_progress.py``).
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
-from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.previous_release.database_variables import without_variables
+from swarmbus.kit.model.spec_edits import replace_task, without_keys
 from swarmbus.kit.model.specs import (
     EndpointSpec,
     HealthCheck,
@@ -25,6 +27,7 @@ from swarmbus.kit.model.states import PublishMode
 from swarmbus.kit.model.storage.local_volumes import without_pin_labels
 from swarmbus.kit.model.syntax.hostname import format_hosts_entry
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
+from swarmbus.kit.model.workloads.task_input import CONFIGURATION, ORIGIN
 
 RELOADED_SECRET_LABEL = "swarmbus.reloaded-secret"
 """A service label with the IDs of a secret's versions between which its tasks switch without a restart."""
@@ -88,14 +91,16 @@ def endpoint_of_tasks(spec: SpecVersion | ServiceSpec) -> EndpointSpec:
 
 
 def normalize_task_spec(task: TaskSpec) -> TaskSpec:
+    task = without_variables(task)
     check = task.container.health_check
     normalized_check = None if check is None else with_default_timings(check)
     mounts = without_pin_labels(task.container.mounts)
     hosts = tuple(map(format_hosts_entry, task.container.hosts))
     container = replace(task.container, registry_auth="", health_check=normalized_check, mounts=mounts, hosts=hosts)
-    if DECLARATION_LABEL in container.labels:  # It has a fingerprint of the placement.
-        container = replace(container, labels={k: v for k, v in container.labels.items() if k != DECLARATION_LABEL})
-    return replace(task, placement=Placement(), container=container)
+    # The declaration has a fingerprint of the placement.
+    container = replace(container, labels=without_keys(container.labels, DECLARATION_LABEL))
+    options = without_keys(task.driver_options, CONFIGURATION, ORIGIN)
+    return replace(task, placement=Placement(), container=container, driver_options=options)
 
 
 def with_default_timings(check: HealthCheck) -> HealthCheck:

@@ -15,14 +15,13 @@ from swarmbus.features.databases.programs.archive.files import describe_archive
 from swarmbus.features.databases.programs.archive.requests import Request, send_request
 from swarmbus.features.databases.programs.archive.server_session import build_client_variables
 from swarmbus.features.databases.programs.archive.tools import Tools
-from swarmbus.features.databases.programs.environment import decode_variable, get_runtime, get_variable, read_password
+from swarmbus.features.databases.programs.environment import get_runtime, get_variable, read_input, read_password
 from swarmbus.features.databases.programs.stop_signals import Stopped, raise_on_stop_signals
 from swarmbus.features.databases.task_contract import (
     ARCHIVE_VARIABLE,
     ARCHIVER_PASSWORD_FILE,
     RUNTIME,
-    SETTINGS_VARIABLE,
-    ArchiverSettings,
+    ArchiverInput,
     Program,
 )
 from swarmbus.kit.errors import InvalidArgument
@@ -33,7 +32,7 @@ def run_archive(arguments: Sequence[str]) -> int:
     from swarmbus.features.databases.programs.archive.archiver import Archiver  # noqa: PLC0415 - requests don't need it
 
     _reject_arguments(arguments)
-    settings = decode_variable(SETTINGS_VARIABLE, ArchiverSettings)
+    settings = read_input(ArchiverInput).settings
     if settings.history_days < 0:
         raise InvalidArgument.at("history_days", "must not be negative", str(settings.history_days))
     tools = Tools(get_runtime(RUNTIME), build_client_variables(settings, read_password(ARCHIVER_PASSWORD_FILE)))

@@ -18,8 +18,8 @@ from swarmbus.features.databases.core.remote_copies import format_periods_tag, p
 from swarmbus.features.databases.programs.archive.files import describe_archive, list_segment_files
 from swarmbus.features.databases.records import Engine
 from swarmbus.features.databases.task_contract import APPEND_DIRECTORY, Period
-from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan
-from swarmbus.features.volume_backups.records import EXTRA_TAGS, RESTIC_RUNTIME, SKIP_UNCHANGED
+from swarmbus.features.volume_backups.programs.upload_plans import UploadPlan, read_job_settings
+from swarmbus.features.volume_backups.records import RESTIC_RUNTIME
 from swarmbus.kit.errors import DataLoss
 from swarmbus.kit.model.storage.volume_copies import HOOK_STARTED_FILE, RESULT
 from swarmbus.kit.runtime.clock import SystemClock
@@ -31,18 +31,19 @@ _SKIPPED: Final = UploadPlan(skip_reason="the archive has no complete base backu
 
 
 def plan_upload(directory: Path, environment: Mapping[str, str]) -> UploadPlan:
-    tags = parse_copy_tags(environment.get(EXTRA_TAGS, "").split(","))
+    settings = read_job_settings(environment)
+    tags = parse_copy_tags(settings.tags)
     if tags is None:
         return UploadPlan()
     if tags.engine is Engine.VALKEY:
-        return _plan_dump(directory, environment) if environment.get(SKIP_UNCHANGED) else UploadPlan()
+        return _plan_dump(directory, environment) if settings.run.upload else UploadPlan()
     try:
         manifest = decode_manifest(_read_regular_file(directory / MANIFEST_FILE))
     except FileNotFoundError:
         return _SKIPPED
     if not manifest.backups:
         return _SKIPPED
-    if environment.get(SKIP_UNCHANGED):
+    if settings.run.upload:
         return _plan_from_progress(directory)
     # The job runs as the node's user, so it must not give an operator's WAL to PostgreSQL's tools.
     if tags.is_confined:

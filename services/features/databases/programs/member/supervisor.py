@@ -8,7 +8,6 @@ Invariants:
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
 import subprocess
@@ -55,7 +54,7 @@ from swarmbus.features.databases.programs.server.postgres_setup import (
 from swarmbus.features.databases.programs.server.task import build_environment, describe_exit, log
 from swarmbus.features.databases.programs.server.volume import find_origin_to_fill, measure_directory
 from swarmbus.features.databases.programs.stop_signals import STOP_SIGNALS, Stopped, raise_on_stop_signals
-from swarmbus.features.databases.task_contract import ORIGIN_VARIABLE, ROLE_FACT, MemberRole
+from swarmbus.features.databases.task_contract import ROLE_FACT, MemberRole
 from swarmbus.kit.errors import FailedPrecondition, ResourceExhausted, SwarmError, Unavailable
 from swarmbus.kit.model.workloads.leases import TASK_SOCKET_VARIABLE
 from swarmbus.kit.model.workloads.task_reports import StatusWarning
@@ -81,7 +80,7 @@ def serve_member(lock: int) -> NoReturn:
         volume = inspect_volume(task)
         is_own = volume.marker is not None and volume.marker.generation == task.settings.generation
         state = read_state(task.build_note(has_data=is_own and volume.has_data))
-        has_origin = bool(os.environ.get(ORIGIN_VARIABLE))
+        has_origin = task.input.origin is not None
         step = choose_member_step(
             task.settings, task.slot, volume, state.peers if state else None, has_origin=has_origin, waited_s=waited_s
         )

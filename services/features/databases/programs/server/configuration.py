@@ -1,4 +1,4 @@
-"""Stores the configuration and the passwords of a running task, which can be newer than its environment.
+"""Stores the configuration and the passwords of a running task, which can be newer than its input.
 
 They are files in the task's private directory, so no backup has them, and a new task starts from its service's spec.
 """
@@ -6,7 +6,6 @@ They are files in the task's private directory, so no backup has them, and a new
 from __future__ import annotations
 
 import fcntl
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
@@ -21,7 +20,6 @@ from swarmbus.features.databases.records import Configuration, Role
 from swarmbus.features.databases.task_contract import (
     APP_PASSWORD_FILE,
     ARCHIVER_PASSWORD_FILE,
-    CONFIGURATION_VARIABLE,
     ConfigurationChange,
 )
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
@@ -53,8 +51,9 @@ class TaskConfiguration(NamedTuple):
 
 
 def read_configuration(task: ServerTask) -> TaskConfiguration:
-    text = read_text_or_empty(task.run_directory / _CONFIGURATION_FILE) or os.environ.get(CONFIGURATION_VARIABLE)
-    configuration = decode_json(text or "{}", Configuration, InvalidArgument, f"${CONFIGURATION_VARIABLE} is invalid")
+    configuration = task.input.configuration
+    if text := read_text_or_empty(task.run_directory / _CONFIGURATION_FILE):
+        configuration = decode_json(text, Configuration, InvalidArgument, f"{_CONFIGURATION_FILE} is invalid")
     password = read_text_or_empty(task.run_directory / APP_PASSWORD_FILE) or read_password(APP_PASSWORD_FILE)
     return TaskConfiguration(configuration, password, read_text_or_empty(task.run_directory / _NEXT_PASSWORD_FILE))
 
@@ -76,7 +75,7 @@ def measure_rotation_s(task: ServerTask) -> int:
 
 
 def reset_configuration(task: ServerTask) -> None:
-    """Start from the environment, and mark the task as one whose main process reads these files."""
+    """Start from the input, and mark the task as one whose main process reads these files."""
     for name in (APP_PASSWORD_FILE, CONSOLE_PASSWORD_FILE, _NEXT_PASSWORD_FILE, _CONFIGURATION_FILE):
         (task.run_directory / name).unlink(missing_ok=True)
     (task.run_directory / _LOCK_FILE).touch()

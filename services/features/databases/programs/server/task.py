@@ -12,16 +12,15 @@ from pathlib import Path
 from typing import Final
 
 from swarmbus.features.databases.core.server_tuning import Disk, choose_memory_bytes
-from swarmbus.features.databases.programs.environment import decode_variable, get_runtime, get_variable
+from swarmbus.features.databases.programs.environment import decode_variable, get_runtime, get_variable, read_input
 from swarmbus.features.databases.task_contract import (
     CRASHES_FACT,
     DATA_VARIABLE,
     READY_FILE,
     RUN_DIRECTORY,
     RUNTIME,
-    SETTINGS_VARIABLE,
     STATUS_FILE,
-    ServerSettings,
+    ServerInput,
 )
 from swarmbus.kit.errors import FailedPrecondition, Unavailable
 from swarmbus.kit.model.workloads.task_reports import StatusReport, StatusWarning, encode_status_report
@@ -39,7 +38,8 @@ class ServerTask:
     """The settings and paths of the task that this process runs in."""
 
     def __init__(self) -> None:
-        self.settings = decode_variable(SETTINGS_VARIABLE, ServerSettings)
+        self.input = read_input(ServerInput)
+        self.settings = self.input.settings
         self.port = decode_variable("PORT", int)
         self.runtime = get_runtime(RUNTIME)
         self.volume = Path(get_variable(DATA_VARIABLE))

@@ -16,12 +16,10 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, cast
+from typing import Final
 
-from swarmbus.features.databases.programs.environment import decode_variable
 from swarmbus.features.databases.programs.server.task import ServerTask
 from swarmbus.features.databases.records import Origin
-from swarmbus.features.databases.task_contract import ORIGIN_VARIABLE
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, Unavailable
 from swarmbus.kit.model.syntax.value_parsing import format_size
 from swarmbus.kit.runtime.clock import poll_blocking
@@ -56,12 +54,12 @@ def find_origin_to_fill(task: ServerTask) -> Origin | None:
             f"the volume of database {name} has no directory {task.data.name!r}, but has other files, such as "
             f"{others[0]!r}; the server doesn't start on them"
         )
-    if not os.environ.get(ORIGIN_VARIABLE):
+    if task.input.origin is None:
         raise DataLoss(
             f"the volume of database {name} is empty, although the database has run before, so the server doesn't "
             f"start; bring back the node or the volume with the data, or run `swarmctl db restore {name} --as NEW_NAME`"
         )
-    return decode_variable(ORIGIN_VARIABLE, cast("type[Origin]", Origin))
+    return task.input.origin
 
 
 @contextmanager
