@@ -14,7 +14,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.kit.model import parsing as text
 from swarmbus.kit.model.cluster_specs import ACME_DISABLED_LABEL, ClusterSpec
-from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.spec_edits import replace_labels, without_keys
 from swarmbus.spec.error_collector import ErrorCollector
 
 
@@ -217,7 +217,7 @@ def apply_setting_flags(reading: ErrorCollector, spec: ClusterSpec, flags: argpa
         )
         spec = replace(spec, **{each.section: replace(section, **{each.field: value})})
     if flags.acme_directory is not None:
-        labels = {name: text for name, text in spec.annotations.labels.items() if name != ACME_DISABLED_LABEL}
+        labels = without_keys(spec.annotations.labels, ACME_DISABLED_LABEL)
         labels |= {} if spec.acme.directory else {ACME_DISABLED_LABEL: "true"}
         spec = replace_labels(spec, labels)
     return spec

@@ -17,6 +17,7 @@ from swarmbus.client.secrets_configs import Configs, Secrets
 from swarmbus.kit.errors import reject
 from swarmbus.kit.model.objects import Config, Secret
 from swarmbus.kit.model.objects_part import list_rotation_notes
+from swarmbus.kit.model.spec_edits import without_keys
 from swarmbus.kit.model.specs import Annotations, ConfigSpec, DriverConfig, SecretSpec
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.runtime.text_files import format_secret_path, read_file, read_stream
@@ -203,7 +204,7 @@ def build_label_updater(context: Context, flags: argparse.Namespace) -> Callable
 
     def apply_label_changes(old: Annotations) -> Annotations:
         context.output.print_warnings(find_missing_removals(flags.label_rm, old.labels))
-        remaining = {key: value for key, value in old.labels.items() if key not in flags.label_rm}
+        remaining = without_keys(old.labels, *flags.label_rm)
         return replace(old, labels={**remaining, **added})
 
     return apply_label_changes

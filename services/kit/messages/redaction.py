@@ -36,6 +36,7 @@ from swarmbus.kit.model.security.secret_fingerprints import (
 )
 from swarmbus.kit.model.security.system_secrets import has_system_label
 from swarmbus.kit.model.security.users import KIND, UserRole
+from swarmbus.kit.model.spec_edits import without_keys
 from swarmbus.kit.model.specs import SecretSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.task_declarations import DECLARATION_LABEL
@@ -93,7 +94,7 @@ def is_sensitive_label(key: str) -> bool:
 
 
 def _redact_labels(labels: dict[str, str]) -> dict[str, str]:
-    redacted = {key: value for key, value in labels.items() if key not in _HASH_LABELS}
+    redacted = without_keys(labels, *_HASH_LABELS)
     for key in filter(is_sensitive_label, redacted):
         field = "request_headers" if key.startswith(LABELS) else "metrics"
         redacted[key] = "\n".join(redact_field(field, redacted[key].split("\n")))

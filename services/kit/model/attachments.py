@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.spec_edits import replace_task, without_keys
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.typed_data.keys import ServiceKey
 from swarmbus.kit.model.validation.secret_variables import SECRET_VARIABLES_LABEL
@@ -72,7 +72,7 @@ def without_attachments(spec: ServiceSpec) -> ServiceSpec:
         container,
         env=tuple(entry for index, entry in enumerate(container.env) if index not in added),
         secrets=tuple(use for use in container.secrets if all(use.target.name != x.secret for x in attachments)),
-        labels={key: value for key, value in container.labels.items() if key not in labels},
+        labels=without_keys(container.labels, *labels),
     )
     networks = tuple(use for use in spec.task.networks if all(use.target != x.network for x in attachments))
     if is_confined(spec.task):  # Without a network, it would get the host's. No attachment adds a process's first one.

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.cluster_specs import ClusterSpec
 from swarmbus.kit.model.objects import Cluster, Volume
-from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.spec_edits import replace_labels, without_keys
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.remedy import Remedy, swarmctl
 
@@ -67,7 +67,7 @@ def with_all_paused(spec: ClusterSpec) -> ClusterSpec:
 
 def with_resumed(spec: ClusterSpec, activities: Iterable[str]) -> ClusterSpec:
     resumed = {_LABEL_PREFIX + each for each in activities}
-    labels = {name: value for name, value in spec.annotations.labels.items() if name not in resumed}
+    labels = without_keys(spec.annotations.labels, *resumed)
     return replace_labels(spec, labels)
 
 

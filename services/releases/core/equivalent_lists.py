@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from swarmbus.kit.model.spec_edits import without_keys
 from swarmbus.kit.model.specs import (
     ConfigReference,
     Mount,
@@ -83,7 +84,7 @@ def _normalize_config_reference(use: ConfigReference) -> ConfigReference:
 
 
 def _normalize_mount(mount: Mount) -> Mount:
-    labels = {name: value for name, value in mount.labels.items() if name != STACK_LABEL}
+    labels = without_keys(mount.labels, STACK_LABEL)
     return replace(mount, labels=labels, create_mountpoint=False)
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
+from swarmbus.kit.model.spec_edits import without_keys
 from swarmbus.kit.model.specs import Annotations, ConfigSpec
 from swarmbus.kit.model.states import (
     EndpointMode,
@@ -74,7 +75,7 @@ def _parse_task_template(
     runtime = body.get_str("Runtime")
     if runtime in {"plugin", "attachment"}:
         raise body.make_unsupported_error("Runtime", f"swarmbus doesn't run {runtime}s as services")
-    options = {key: text for key, text in old.driver_options.items() if key != "network"}
+    options = without_keys(old.driver_options, "network")
     network, networks = _parse_networks(body, legacy, old)
     pids = body.get_object("Resources").get_object("Limits").get_int("Pids")
     container = _parse_container_spec(body.get_object("ContainerSpec"), old.container)

@@ -17,6 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmbus.kit.model.scaling_specs import METRIC_LABEL, Autoscale
+from swarmbus.kit.model.spec_edits import without_keys
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.syntax.scaling_syntax import (
     NONE,
@@ -77,7 +78,7 @@ def apply_scaling_labels(spec: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
         for name, value in written.items()
         if is_scaling_label(name) and (name in returned or stored.get(name) != value)
     }
-    labels = {name: value for name, value in written.items() if name not in settings}
+    labels = without_keys(written, *settings)
     labels |= {name: stored[name] for name in settings if name in returned and name in stored}
     changed = {name for name, value in settings.items() if returned.get(name) != value}
     # An unchanged label keeps its stored value, which can be more precise than its text.

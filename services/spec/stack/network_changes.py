@@ -13,7 +13,7 @@ from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.networking.network_rules import BRIDGE
 from swarmbus.kit.model.objects import Network
 from swarmbus.kit.model.retained_objects import is_retained
-from swarmbus.kit.model.spec_edits import replace_labels, replace_task
+from swarmbus.kit.model.spec_edits import replace_labels, replace_task, without_keys
 from swarmbus.kit.model.specs import (
     NetworkSpec,
     ServiceSpec,
@@ -57,7 +57,7 @@ def _normalize_spec_for_comparison(wanted: StackNetwork, existing: NetworkSpec) 
     """
     assert wanted.spec is not None, "external networks aren't compared"
     spec = replace(wanted.spec, ipam_driver=existing.ipam_driver)
-    labels = {name: value for name, value in spec.annotations.labels.items() if name != EXPIRY_LABEL}
+    labels = without_keys(spec.annotations.labels, EXPIRY_LABEL)
     labels |= {name: value for name, value in existing.annotations.labels.items() if name == EXPIRY_LABEL}
     spec = replace_labels(spec, labels)
     if not wanted.any_driver and (spec.driver.name or BRIDGE) != (existing.driver.name or BRIDGE):

@@ -37,7 +37,7 @@ from swarmbus.kit.model.releases.records import (
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.registry_logins import get_login, without_login
 from swarmbus.kit.model.security.users import User, UserRole, decode_user
-from swarmbus.kit.model.spec_edits import replace_container
+from swarmbus.kit.model.spec_edits import replace_container, without_keys
 from swarmbus.kit.model.specs import ContainerSpec, ServiceSpec, TaskSpec
 from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.states import TaskState
@@ -155,7 +155,7 @@ def _runs_same_code(one: ServiceSpec, other: ServiceSpec) -> bool:
 
 def _select_code(spec: ServiceSpec) -> TaskSpec:
     task = without_attachments(without_app_variables(without_domains(spec))).task
-    labels = {name: value for name, value in task.container.labels.items() if name != DIRECTORY_LABEL}
+    labels = without_keys(task.container.labels, DIRECTORY_LABEL)
     return replace(task, force_update=0, container=replace(task.container, secrets=(), configs=(), labels=labels))
 
 

@@ -24,7 +24,7 @@ from swarmbus.features.swarm_migration.core.docker_objects import (
 from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.model.port_responses import Reach
-from swarmbus.kit.model.spec_edits import add_labels
+from swarmbus.kit.model.spec_edits import add_labels, without_keys
 from swarmbus.kit.model.specs import Replicated, ServiceSpec, is_global
 from swarmbus.kit.model.workloads.constraints import RETURNED_LABEL, STANDBY
 
@@ -106,7 +106,7 @@ def to_docker_standby(old: OldService) -> DockerSpec:
 
 def to_standby(spec: ServiceSpec, force_update: int) -> ServiceSpec:
     placement = replace(spec.task.placement, constraints=(*dict.fromkeys((*spec.task.placement.constraints, STANDBY)),))
-    labels = {key: value for key, value in spec.annotations.labels.items() if key != RETURNED_LABEL}
+    labels = without_keys(spec.annotations.labels, RETURNED_LABEL)
     return replace(
         spec,
         annotations=replace(spec.annotations, labels=labels),

@@ -32,7 +32,7 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Cluster, JobStatus, Node, Service, Task
 from swarmbus.kit.model.previous_release.nodes import has_changed_release
-from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.spec_edits import replace_labels, without_keys
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import Availability, TaskState
 from swarmbus.kit.model.status.reasons import Reason, ReasonCode
@@ -136,7 +136,7 @@ def is_last_snapshot_lost(job: Service, policy: BackupPolicy) -> bool:
 
 def clear_backup_history(job: Service) -> Service:
     """Return a backup job without the snapshots and the restore test result of its previous repository."""
-    labels = {key: value for key, value in job.spec.annotations.labels.items() if key != RESTORE_TEST_LABEL}
+    labels = without_keys(job.spec.annotations.labels, RESTORE_TEST_LABEL)
     return replace(
         job,
         spec=replace_labels(job.spec, labels),

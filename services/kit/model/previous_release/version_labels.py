@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from swarmbus.kit.model.objects import Service
-from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.spec_edits import replace_labels, without_keys
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.confinement import is_confined
 
@@ -14,7 +14,7 @@ VERSION_LABELS: Final = ("swarmbus.versions", "swarmbus.platforms")
 
 def without_version_labels(spec: ServiceSpec) -> ServiceSpec:
     labels = spec.annotations.labels
-    return replace_labels(spec, {name: value for name, value in labels.items() if name not in VERSION_LABELS})
+    return replace_labels(spec, without_keys(labels, *VERSION_LABELS))
 
 
 def lists_only_own_images(spec: ServiceSpec, old: Service) -> bool:

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.kit.model.objects import Node, NodeDescription
-from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.spec_edits import replace_labels, without_keys
 from swarmbus.kit.model.specs import ServiceSpec
 
 RESERVED_LABEL_PREFIX: Final = "swarmbus."
@@ -59,7 +59,7 @@ class ServiceKey[ValueT]:
 
     def write(self, spec: ServiceSpec, value: ValueT | None) -> ServiceSpec:
         """Return the spec with this value. None removes it."""
-        others = {name: text for name, text in spec.annotations.labels.items() if name != self.label}
+        others = without_keys(spec.annotations.labels, self.label)
         return replace_labels(spec, others | self.encode(value))
 
     def encode(self, value: ValueT | None) -> dict[str, str]:

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmbus.kit.model.problems import Problems
-from swarmbus.kit.model.spec_edits import replace_container
+from swarmbus.kit.model.spec_edits import replace_container, without_keys
 from swarmbus.kit.model.specs import ServiceSpec, TaskSpec
 from swarmbus.kit.model.text import truncate
 from swarmbus.kit.model.value import Value
@@ -69,7 +69,7 @@ class StatusReport(Value, frozen=True, kw_only=True):
 def with_status_command(spec: ServiceSpec, command: str) -> ServiceSpec:
     """Return a spec with this status command, or without one if ``command`` is empty. A change replaces the tasks."""
     container = spec.task.container
-    labels = {key: value for key, value in container.labels.items() if key != STATUS_COMMAND_LABEL}
+    labels = without_keys(container.labels, STATUS_COMMAND_LABEL)
     if command:
         labels[STATUS_COMMAND_LABEL] = command
     return replace_container(spec, labels=labels)

@@ -17,7 +17,7 @@ from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.previous_release.linked_paths import MOVE_LABEL
 from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
-from swarmbus.kit.model.spec_edits import replace_labels
+from swarmbus.kit.model.spec_edits import replace_labels, without_keys
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL
@@ -38,7 +38,7 @@ _FINGERPRINT_LENGTH: Final = 16
 
 def with_fingerprint(spec: ServiceSpec, fingerprint: str) -> ServiceSpec:
     """Return the spec with the given fingerprint label. An empty fingerprint removes the label."""
-    labels = {name: value for name, value in spec.annotations.labels.items() if name != DEPLOYED_LABEL}
+    labels = without_keys(spec.annotations.labels, DEPLOYED_LABEL)
     if fingerprint:
         labels |= {DEPLOYED_LABEL: fingerprint}
     return replace_labels(spec, labels)
@@ -85,7 +85,7 @@ def file_settable_spec(spec: ServiceSpec) -> ServiceSpec:
         configs=tuple(replace(each, config_id=ConfigId("")) for each in container.configs),
     )
     networks = tuple(replace(each, target=NetworkId("")) for each in spec.task.networks)
-    labels = {name: value for name, value in spec.annotations.labels.items() if name not in _INTERNAL_LABELS}
+    labels = without_keys(spec.annotations.labels, *_INTERNAL_LABELS)
     return replace(
         spec,
         annotations=replace(spec.annotations, labels=labels),
