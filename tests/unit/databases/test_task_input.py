@@ -103,7 +103,7 @@ def test_conversion_replaces_no_task_and_applies_after_next_crash() -> None:
     assert "9MB" in repr(templates)
 
 
-def test_node_that_returns_to_previous_release_gets_variables_without_restart() -> None:
+def test_node_with_previous_release_makes_later_tasks_get_variables() -> None:
     cluster = start_cluster()
     tasks, spec = list_running(cluster), cluster.server.spec
     report_capabilities(cluster, NodeCapability.RUNTIMES)
@@ -130,7 +130,10 @@ def test_stopped_server_keeps_its_version_and_starts_with_input() -> None:
 def test_only_settings_replace_task() -> None:
     cluster = start_cluster()
     tasks = list_running(cluster)
+    status = cluster.server.update_status
     cluster.request(replace(cluster.record.spec, settings={}))
+    # During a paused update, a restarted member would get the previous configuration.
+    assert cluster.server.update_status == status
     cluster.advance_time(60)
     assert list_running(cluster) == tasks
     cluster.request(replace(cluster.record.spec, history_days=30))

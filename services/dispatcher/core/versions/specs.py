@@ -20,7 +20,7 @@ from swarmbus.kit.model.validation.validate import find_service_errors
 from swarmbus.kit.model.workloads.canary import can_abort_update
 from swarmbus.kit.model.workloads.scaling import get_canary_status
 from swarmbus.kit.model.workloads.service_size import is_same_except_size, is_same_size, with_size_of
-from swarmbus.kit.model.workloads.spec_equivalence import endpoint_of_tasks
+from swarmbus.kit.model.workloads.spec_equivalence import endpoint_of_tasks, without_later_input
 from swarmbus.kit.model.workloads.traffic_holds import is_paused_by_check
 from swarmbus.kit.state.transaction_checks import is_being_updated
 from swarmbus.kit.state.view import StoreView
@@ -50,12 +50,13 @@ def list_unstored_templates(view: StoreView, service: Service) -> list[SpecVersi
 def needs_new_version(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether these specs produce different tasks."""
     is_relabeled = _without_gateway_labels(old.annotations) != _without_gateway_labels(new.annotations)
-    return is_relabeled or needs_task_update(old, new)
+    return is_relabeled or old.task != new.task or needs_task_update(old, new)
 
 
 def needs_task_update(old: ServiceSpec, new: ServiceSpec) -> bool:
     """Return whether existing tasks may need replacing. The only label that matters is a host-mode port's address."""
-    return (old.task, endpoint_of_tasks(old)) != (new.task, endpoint_of_tasks(new))
+    tasks_differ = without_later_input(old.task) != without_later_input(new.task)
+    return tasks_differ or endpoint_of_tasks(old) != endpoint_of_tasks(new)
 
 
 def _without_gateway_labels(annotations: Annotations) -> Annotations:

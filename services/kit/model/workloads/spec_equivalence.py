@@ -90,8 +90,14 @@ def endpoint_of_tasks(spec: SpecVersion | ServiceSpec) -> EndpointSpec:
     return replace(spec.endpoint, ports=tuple(map(keep_task_options, spec.endpoint.ports)))
 
 
-def normalize_task_spec(task: TaskSpec) -> TaskSpec:
+def without_later_input(task: TaskSpec) -> TaskSpec:
+    """Return a template with its input in one form, and without the parts that only later tasks get."""
     task = without_variables(task)
+    return replace(task, driver_options=without_keys(task.driver_options, CONFIGURATION, ORIGIN))
+
+
+def normalize_task_spec(task: TaskSpec) -> TaskSpec:
+    task = without_later_input(task)
     check = task.container.health_check
     normalized_check = None if check is None else with_default_timings(check)
     mounts = without_pin_labels(task.container.mounts)
@@ -99,8 +105,7 @@ def normalize_task_spec(task: TaskSpec) -> TaskSpec:
     container = replace(task.container, registry_auth="", health_check=normalized_check, mounts=mounts, hosts=hosts)
     # The declaration has a fingerprint of the placement.
     container = replace(container, labels=without_keys(container.labels, DECLARATION_LABEL))
-    options = without_keys(task.driver_options, CONFIGURATION, ORIGIN)
-    return replace(task, placement=Placement(), container=container, driver_options=options)
+    return replace(task, placement=Placement(), container=container)
 
 
 def with_default_timings(check: HealthCheck) -> HealthCheck:
