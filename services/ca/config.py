@@ -9,7 +9,7 @@ from swarmbus.kit.lifecycle.settings import ProcessSettings
 from swarmbus.kit.model.states import Availability
 
 
-class CaSettings(ProcessSettings, frozen=True, kw_only=True):
+class CaSettings(ProcessSettings):
     """The settings that the supervisor passes to the ca process."""
 
     issue_timeout_s: float = 5.0

@@ -19,7 +19,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.runtime.files import write_atomic
 
 
-class Credential(Value, frozen=True, kw_only=True, tag_field="type", tag="swarmbus-credential"):
+class Credential(Value, tag_field="type", tag="swarmbus-credential"):
     """The contents of a credential file."""
 
     user: str

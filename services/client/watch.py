@@ -22,7 +22,7 @@ BATCHES_MAX = 64
 """The number of transactions buffered for a slow reader. After that, flow control blocks the server."""
 
 
-class ObjectChange(Value, frozen=True, kw_only=True):
+class ObjectChange(Value):
     """A change to one object."""
 
     version: int
@@ -44,7 +44,7 @@ class ObjectChange(Value, frozen=True, kw_only=True):
     """The name of the actor's account on its host, if known. It is only for display."""
 
 
-class Opened(Value, frozen=True, kw_only=True):
+class Opened(Value):
     """Signals that the watch stream was opened or reopened.
 
     The stream doesn't include earlier changes, so the reader must read the objects again.

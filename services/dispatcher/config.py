@@ -7,7 +7,7 @@ from pathlib import Path
 from swarmbus.kit.lifecycle.settings import ProcessSettings
 
 
-class DispatcherSettings(ProcessSettings, frozen=True, kw_only=True):
+class DispatcherSettings(ProcessSettings):
     """The settings that the supervisor passes to the dispatcher."""
 
     pass_interval_s: float = 0.005

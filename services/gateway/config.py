@@ -8,7 +8,7 @@ from swarmbus.kit.bus.ports import NodePorts, derive_node_ports
 from swarmbus.kit.lifecycle.settings import ProcessSettings
 
 
-class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
+class GatewaySettings(ProcessSettings):
     listen_remote_api: str
     """The ``host:port`` of the remote API. The join endpoint uses the next higher port."""
     listen_control_api: str = ""

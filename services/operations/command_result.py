@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmbus.kit.model.value import Value
 
 
-class CommandResult(Value, frozen=True, kw_only=True):
+class CommandResult(Value):
     exit_code: int
     output: str = ""
     error: str = ""

@@ -6,7 +6,7 @@ from swarmbus.kit.bus.ports import derive_node_ports
 from swarmbus.kit.lifecycle.settings import ProcessSettings
 
 
-class OverlaySettings(ProcessSettings, frozen=True, kw_only=True):
+class OverlaySettings(ProcessSettings):
     listen_remote_api: str
     """``host:port`` of the remote API."""
     overlay_port: int = 0

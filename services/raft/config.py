@@ -6,7 +6,7 @@ from swarmbus.kit.bus.ports import HostPort, derive_node_ports
 from swarmbus.kit.lifecycle.settings import Positive, PositiveInt, ProcessSettings
 
 
-class RaftSettings(ProcessSettings, frozen=True, kw_only=True):
+class RaftSettings(ProcessSettings):
     """The settings that the supervisor passes to the raft process."""
 
     listen_remote_api: str = "127.0.0.1:4242"

@@ -3,7 +3,7 @@
 from swarmbus.kit.lifecycle.settings import ProcessSettings
 
 
-class RunnerSettings(ProcessSettings, frozen=True, kw_only=True):
+class RunnerSettings(ProcessSettings):
     listen_control_api: str = ""
     """The node's control socket, which jobs use. Defaults to ``control.sock`` in the state directory."""
 

@@ -12,7 +12,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.scaling import get_active_autoscale
 
 
-class FieldDifference(Value, frozen=True, kw_only=True):
+class FieldDifference(Value):
     """A changed field of a spec. None means that the field is unset."""
 
     field: str

@@ -11,10 +11,9 @@ from collections.abc import Callable
 from enum import Enum, StrEnum
 from typing import Any
 
-from msgspec import Struct
-
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.syntax.value_parsing import NUMBER_MAX, format_duration, format_size
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.spec.json import JsonObjectReader, seconds_to_nanoseconds
 
 
@@ -28,7 +27,7 @@ class ValueShape(Enum):
     """A complex value that the tables can't convert. Each input format parses it with its own function."""
 
 
-class SettingValueType(Struct, frozen=True, kw_only=True):
+class SettingValueType(FrozenStruct):
     parse: Callable[[str, str], Any]
     """The function that parses user text. Its second argument is the location for error messages, such as a flag or a
     line of a file.

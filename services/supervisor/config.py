@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, get_args
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 from msgspec.structs import FieldInfo, fields
 
 from swarmbus.client.external_ca import FORM
@@ -20,6 +20,7 @@ from swarmbus.kit.lifecycle.settings import LogLevel, SecretString
 from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.node_status_messages import RESTART_GRACE_S_MAX
 from swarmbus.kit.model.syntax.value_parsing import parse_duration_s
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.log import Format, is_stderr_journald
 
 TICK_S = 0.06
@@ -33,7 +34,7 @@ Each has a corresponding ``_file`` setting, for reading the value from a file.
 LogFormat = Literal["auto", "text", "json", "journal"]
 
 
-class StoredOptions(Struct, frozen=True, kw_only=True):
+class StoredOptions(FrozenStruct):
     """The options that a node remembers, by name, in the text form of environment variables."""
 
     options: dict[str, str] = {}
@@ -45,7 +46,7 @@ class StoredOptions(Struct, frozen=True, kw_only=True):
     settings_file: str = ""
 
 
-class Launch(Struct, frozen=True, kw_only=True):
+class Launch(FrozenStruct):
     """The decisions of ``settings_reader.load_startup_settings`` about one start of a node."""
 
     to_store: StoredOptions | None = None
@@ -62,7 +63,7 @@ class Launch(Struct, frozen=True, kw_only=True):
     """Whether the node has no record of its options, as after 0.5.0, and nothing specifies its address."""
 
 
-class NodeSettings(Struct, frozen=True, kw_only=True):
+class NodeSettings(FrozenStruct):
     """All startup settings of a node. ``load_node_settings`` builds and validates them."""
 
     state_dir: Annotated[Path, "directory for the node's identity, store, and tasks; each node needs its own"] = Path(

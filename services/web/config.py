@@ -7,7 +7,7 @@ from pathlib import Path
 from swarmbus.kit.lifecycle.settings import ProcessSettings
 
 
-class WebSettings(ProcessSettings, frozen=True, kw_only=True):
+class WebSettings(ProcessSettings):
     listen_http: str = ""
     """Comma-separated listen addresses, each ``unix:///path``, ``host:port``, or ``https://host:port``."""
     listen_control_api: str = ""

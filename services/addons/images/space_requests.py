@@ -28,7 +28,7 @@ class SpaceLimit(StrEnum):
     OWN_STACKS = "own-stacks"
 
 
-class SpaceRequest(Value, frozen=True, kw_only=True):
+class SpaceRequest(Value):
     missing_bytes: int = 0
     """0 only notifies the agent of an upload."""
     limit: SpaceLimit = SpaceLimit.DISK

@@ -16,7 +16,6 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 
 from cryptography import x509
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.kit.model.networking.ingress import WILDCARD, effective_port, get_acme_hosts_by_secret, is_tls
@@ -32,6 +31,7 @@ from swarmbus.kit.model.security.certificates import (
 from swarmbus.kit.model.specs import IngressConfig
 from swarmbus.kit.model.states import NameProof, Protocol, PublishMode
 from swarmbus.kit.model.validation.cluster_size_limits import bytes_available_for_orders
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.view import StoreView
 
 RENEWAL_FRACTION = 1 / 3
@@ -40,7 +40,7 @@ CONCURRENT_ORDERS_MAX = 20
 """Maximum number of orders that are processed concurrently. The others wait."""
 
 
-class CertificateOrderPlan(Struct, frozen=True, kw_only=True):
+class CertificateOrderPlan(FrozenStruct):
     remembered: tuple[CertificateOrder, ...] = ()
     """The orders to keep in the cluster object. The others are complete or aren't needed anymore."""
     due: tuple[CertificateOrder, ...] = ()

@@ -13,7 +13,6 @@ Invariants:
 from __future__ import annotations
 
 import msgspec
-from msgspec import Struct
 
 from swarmbus.kit.messages.supervise import BootstrapOptions
 from swarmbus.kit.model.ids import ClusterId, NodeId
@@ -21,11 +20,12 @@ from swarmbus.kit.model.objects import Cluster, JoinTokens, Node, NodeCertificat
 from swarmbus.kit.model.security import tokens
 from swarmbus.kit.model.specs import NodeSpec
 from swarmbus.kit.model.states import Availability, IssuanceState, Role
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.transaction import Op, build_update_op, create
 from swarmbus.kit.state.view import StoreView
 
 
-class SignedNodeCertificate(Struct, frozen=True, kw_only=True):
+class SignedNodeCertificate(FrozenStruct):
     node_id: NodeId
     role: Role
     public_key: bytes
@@ -40,7 +40,7 @@ class SignedNodeCertificate(Struct, frozen=True, kw_only=True):
     """
 
 
-class RootCaMaterial(Struct, frozen=True, kw_only=True):
+class RootCaMaterial(FrozenStruct):
     certificate: bytes
     """The root CA certificates, as a PEM bundle."""
     key: bytes = b""

@@ -11,7 +11,6 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import assert_never
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.ca.core.certificate_orders import compute_certificate_renewal_time
@@ -19,6 +18,7 @@ from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.networking.ingress import WILDCARD
 from swarmbus.kit.model.objects import CertificateOrder
 from swarmbus.kit.model.states import NameProof
+from swarmbus.kit.model.value import FrozenStruct
 
 REJECTED_RETRY_S = 150.0
 """Delay before a new order after the ACME server first rejects one. It doubles with each further rejection.
@@ -41,7 +41,7 @@ RECORD = "_acme-challenge."
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")
 
 
-class AcmeChallenge(Struct, frozen=True, kw_only=True):
+class AcmeChallenge(FrozenStruct):
     """An ACME challenge that can prove control of one host name."""
 
     name: str
@@ -52,7 +52,7 @@ class AcmeChallenge(Struct, frozen=True, kw_only=True):
     status: str = "pending"
 
 
-class OrderStatus(Struct, frozen=True, kw_only=True):
+class OrderStatus(FrozenStruct):
     """The state of an order, as reported by the ACME server."""
 
     status: str
@@ -65,38 +65,38 @@ class OrderStatus(Struct, frozen=True, kw_only=True):
     """Names that failed validation because they resolve to another host or don't resolve."""
 
 
-class ServeChallengeResponses(Struct, frozen=True, kw_only=True):
+class ServeChallengeResponses(FrozenStruct):
     """Configure the gateways to respond to these challenges."""
 
     responses: Mapping[str, str]
 
 
-class PublishDnsRecords(Struct, frozen=True, kw_only=True):
+class PublishDnsRecords(FrozenStruct):
     """Create these TXT records with the DNS driver."""
 
     records: Mapping[str, str]
     """Maps each TXT record's value to its DNS name. The value is the key because one name can need several values."""
 
 
-class RequestChallengeValidation(Struct, frozen=True, kw_only=True):
+class RequestChallengeValidation(FrozenStruct):
     """Request validation of these challenges from the ACME server."""
 
     urls: tuple[str, ...]
 
 
-class FinalizeOrder(Struct, frozen=True, kw_only=True):
+class FinalizeOrder(FrozenStruct):
     url: str
 
 
-class DownloadCertificate(Struct, frozen=True, kw_only=True):
+class DownloadCertificate(FrozenStruct):
     url: str
 
 
-class WaitForAcmeServer(Struct, frozen=True, kw_only=True):
+class WaitForAcmeServer(FrozenStruct):
     """The ACME server is still processing the order."""
 
 
-class AbandonOrder(Struct, frozen=True, kw_only=True):
+class AbandonOrder(FrozenStruct):
     """The order has failed. A new one must be created later."""
 
     problem: str

@@ -13,13 +13,13 @@ Invariants:
 
 from __future__ import annotations
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.ca.core.issuance import RootCaMaterial
 from swarmbus.kit.model.objects import Cluster, Node, RootCa, RootRotation
 from swarmbus.kit.model.security.tokens import build_join_token, compute_root_ca_digest
 from swarmbus.kit.model.states import IssuanceState
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.transaction import Op, build_update_op
 from swarmbus.kit.state.view import StoreView
 
@@ -28,7 +28,7 @@ BATCH_MAX = 30
 RENEWAL_REQUESTED_STATES = frozenset({IssuanceState.ROTATE, IssuanceState.PENDING, IssuanceState.RENEW})
 
 
-class StartRotation(Struct, frozen=True, kw_only=True):
+class StartRotation(FrozenStruct):
     """Start a rotation, replacing any that is in progress.
 
     If ``root`` is None, a new root is generated. If the root has no key, an external CA holds the key.
@@ -37,17 +37,17 @@ class StartRotation(Struct, frozen=True, kw_only=True):
     root: RootCaMaterial | None = None
 
 
-class ReplaceRotationKey(Struct, frozen=True, kw_only=True):
+class ReplaceRotationKey(FrozenStruct):
     """Continue the rotation with a different key for the new root."""
 
     key: bytes
 
 
-class AbortRotation(Struct, frozen=True, kw_only=True):
+class AbortRotation(FrozenStruct):
     """Cancel the rotation and keep the current root."""
 
 
-class UseExternalCa(Struct, frozen=True, kw_only=True):
+class UseExternalCa(FrozenStruct):
     """Keep the current root, but sign with a key that an external CA certifies.
 
     The root's key is removed from the cluster.

@@ -36,12 +36,12 @@ _HALF_BYTES = 32
 _ERRORS = "urn:ietf:params:acme:error:"
 
 
-class _AcmeProblemDocument(Value, frozen=True, kw_only=True):
+class _AcmeProblemDocument(Value):
     type: str = ""
     detail: str = ""
 
 
-class _Challenge(Value, frozen=True, kw_only=True):
+class _Challenge(Value):
     type: str
     url: str = ""
     token: str = ""
@@ -49,11 +49,11 @@ class _Challenge(Value, frozen=True, kw_only=True):
     error: _AcmeProblemDocument | None = None
 
 
-class _Identifier(Value, frozen=True, kw_only=True):
+class _Identifier(Value):
     value: str = ""
 
 
-class _Authorization(Value, frozen=True, kw_only=True):
+class _Authorization(Value):
     """An ACME authorization, which records whether control of a name has been validated."""
 
     status: str
@@ -61,7 +61,7 @@ class _Authorization(Value, frozen=True, kw_only=True):
     challenges: tuple[_Challenge, ...] = ()
 
 
-class _Order(Value, frozen=True, kw_only=True):
+class _Order(Value):
     status: str
     authorizations: tuple[str, ...] = ()
     finalize: str = ""
@@ -69,7 +69,7 @@ class _Order(Value, frozen=True, kw_only=True):
     error: _AcmeProblemDocument | None = None
 
 
-class _AcmeDirectory(Value, frozen=True, kw_only=True, rename="camel"):
+class _AcmeDirectory(Value, rename="camel"):
     new_nonce: str
     new_account: str
     new_order: str

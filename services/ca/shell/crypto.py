@@ -18,7 +18,6 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa, x25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-from msgspec import Struct
 
 from swarmbus.ca.core.issuance import RootCaMaterial, SignedNodeCertificate
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, InvalidArgument, Unavailable
@@ -26,6 +25,7 @@ from swarmbus.kit.messages.method import MANAGER, WORKER
 from swarmbus.kit.model.ids import ClusterId, NodeId
 from swarmbus.kit.model.security.certificates import CERTIFICATE_ERRORS, encode_private_key_pem, encode_public_key_der
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.value import FrozenStruct
 
 ROOT_NAME = "swarm-ca"
 ROOT_VALIDITY_S = 630_720_000.0
@@ -205,7 +205,7 @@ class RootCaSigner:
         )
 
 
-class CaKeyOperations(Struct, frozen=True, kw_only=True):
+class CaKeyOperations(FrozenStruct):
     """The CA's key operations. Callers that need deterministic keys can substitute their own."""
 
     signer: Callable[[RootCaMaterial], CertificateSigner] = RootCaSigner

@@ -20,7 +20,7 @@ from swarmbus.kit.runtime.log import Log
 VISIBLE_MAX_S = 3600
 
 
-class DnsRecordRequest(Value, frozen=True, kw_only=True, omit_defaults=False):
+class DnsRecordRequest(Value, omit_defaults=False):
     """The JSON input of a DNS driver."""
 
     protocol: int = 1

@@ -18,7 +18,7 @@ class FindingSeverity(StrEnum):
     PROBLEM = "problem"
 
 
-class DiagnosticFinding(Value, frozen=True, kw_only=True):
+class DiagnosticFinding(Value):
     about: str
     """The category: state, disk, ports, addresses, managers, store, clock, certificate, engine, overlay, machine,
     sandbox, processes, or data.

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.cli.framework.parser import Arguments, CommandParser
 from swarmbus.client.socket import SOCKET_VARIABLE
 from swarmbus.kit.features import FeaturePart, load_parts
+from swarmbus.kit.model.value import FrozenStruct
 
 if TYPE_CHECKING:
     from swarmbus.cli.framework.command_context import Context
@@ -40,7 +40,7 @@ class TrailingArgumentsMode(Enum):
     """
 
 
-class Command(Struct, frozen=True, kw_only=True):
+class Command(FrozenStruct):
     name: str
     summary: str
     arguments: Callable[[CommandParser], None] = lambda _: None
@@ -85,7 +85,7 @@ class HelpSection(Enum):
     OPERATE = "operate a server or a cluster"
 
 
-class CommandGroup(Struct, frozen=True, kw_only=True):
+class CommandGroup(FrozenStruct):
     """A top-level command, whose subcommands are listed in the ``COMMANDS`` constant of its module.
 
     If the first entry of ``COMMANDS`` has the same name as the group, it runs when no subcommand is given.
@@ -126,7 +126,7 @@ class CommandGroup(Struct, frozen=True, kw_only=True):
         return [each for each in self.load_commands() if not each.is_internal]
 
 
-class CommandExtension(Struct, frozen=True, kw_only=True):
+class CommandExtension(FrozenStruct):
     """Flags that a feature adds to a command of the core, and the step that they enable."""
 
     arguments: Callable[[CommandParser], None]

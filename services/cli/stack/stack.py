@@ -55,7 +55,7 @@ from swarmbus.spec.stack.file import render_merged_stack_file
 STACK_HEADER = ("NAME", "SERVICES", "EXPIRES")
 
 
-class StackSummary(Value, frozen=True, kw_only=True):
+class StackSummary(Value):
     """A stack as ``stack ls`` shows it."""
 
     name: str

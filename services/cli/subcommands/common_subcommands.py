@@ -10,8 +10,6 @@ import argparse
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from msgspec import Struct
-
 from swarmbus.cli.formatting.filters import Keys, apply_filters, build_label_filter_values, make_list_flags_adder
 from swarmbus.cli.formatting.listing import print_object_details, show_list
 from swarmbus.cli.formatting.output import Row
@@ -22,6 +20,7 @@ from swarmbus.cli.framework.parser import CommandParser, add_inspect_flags
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.objects import Config, Extension, Network, Resource, Secret, Volume
 from swarmbus.kit.model.syntax.time_format import format_time_ago
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.spec.error_collector import ErrorCollector
 
 if TYPE_CHECKING:
@@ -53,9 +52,7 @@ class ObjectTypeApi[FoundT](Protocol):
     async def remove(self, ref: str) -> FoundT: ...
 
 
-class ObjectTypeCommands[ObjectT: Network | Volume | Secret | Config | Extension | Resource](
-    Struct, frozen=True, kw_only=True
-):
+class ObjectTypeCommands[ObjectT: Network | Volume | Secret | Config | Extension | Resource](FrozenStruct):
     name: str
     objects: Callable[[Client], ObjectTypeApi[ObjectT]]
     columns: Mapping[str, Callable[[ObjectT], str]]

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import re
 
-from msgspec import Struct
-
 from swarmbus.cli.framework.parser import (
     CommandParser,
     add_boolean_flag,
@@ -17,9 +15,10 @@ from swarmbus.cli.framework.parser import (
     add_repeatable_flag,
 )
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments
+from swarmbus.kit.model.value import FrozenStruct
 
 
-class RepeatableFlag(Struct, frozen=True, kw_only=True):
+class RepeatableFlag(FrozenStruct):
     """A flag that can be repeated."""
 
     name: str

@@ -5,8 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 
-import msgspec
-
 from swarmbus.cli.framework.command_context import Context
 from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.parser import (
@@ -16,12 +14,13 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.cli.framework.saved_contexts import SavedContexts
 from swarmbus.kit.model.text import format_names
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.ssh.addresses import SSH
 
 _VOLUMES_MAX = 10
 
 
-class _UninstallResult(msgspec.Struct, frozen=True, kw_only=True):
+class _UninstallResult(FrozenStruct):
     was_installed: bool
     is_destroyed: bool
     kept: list[str]

@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ClassVar
 
-from msgspec import Struct
-
 from swarmbus.dispatcher.core.allocator.allocate import Allocator
 from swarmbus.dispatcher.core.allocator.networks import IngressNetworkLoop
 from swarmbus.dispatcher.core.allocator.volumes import ClusterVolumeLoop
@@ -45,9 +43,10 @@ from swarmbus.dispatcher.core.tasks.started_versions import StartedVersionLoop
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.session import ReportVolumes
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.value import FrozenStruct
 
 
-class FeatureLoop(Struct, frozen=True, kw_only=True):
+class FeatureLoop(FrozenStruct):
     """A control loop that runs in each pass on the leader."""
 
     after: type[ControlLoop]

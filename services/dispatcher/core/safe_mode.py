@@ -73,7 +73,7 @@ of a bug.
 """
 
 
-class CrashSuspectObject(Value, frozen=True, kw_only=True):
+class CrashSuspectObject(Value):
     """An object that the dispatcher was processing when it failed."""
 
     table: Table
@@ -84,7 +84,7 @@ class CrashSuspectObject(Value, frozen=True, kw_only=True):
         return f"{self.table.value} {self.name or self.id}"
 
 
-class DispatcherFailure(Value, frozen=True, kw_only=True):
+class DispatcherFailure(Value):
     """One failure of the dispatcher on this manager."""
 
     cause: DispatcherFailureCause
@@ -172,7 +172,7 @@ def plan_removed_service_cleanup(state: StoreState, services: Iterable[ServiceId
     return tuple(map(build_remove_op, islice(iter_orphaned_objects(), OPS_MAX)))
 
 
-class SafeModeStatus(Value, frozen=True, kw_only=True):
+class SafeModeStatus(Value):
     """The description of safe mode that users see."""
 
     manager: str

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import ClassVar, Protocol
 
-from msgspec import Struct
-
 from swarmbus.dispatcher.config import DispatcherSettings
 from swarmbus.dispatcher.shell.requests import RequestProcessor
 from swarmbus.dispatcher.shell.runner_jobs import RunnerJobs
 from swarmbus.kit.features import FeaturePart
 from swarmbus.kit.model.stored_operations import StoredOperation
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.value import FrozenStruct, Value
 from swarmbus.kit.store.replica import StoreReplica
 
 
@@ -24,7 +22,7 @@ class OperationSubmitter(Protocol):
         """
 
 
-class ControllerDependencies(Struct, frozen=True, kw_only=True):
+class ControllerDependencies(FrozenStruct):
     requests: RequestProcessor
     replica: StoreReplica
     settings: DispatcherSettings

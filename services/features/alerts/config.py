@@ -8,7 +8,7 @@ PROCESS_NAME: Final = "alerts"
 """The name of the process and of its socket."""
 
 
-class AlertsSettings(ProcessSettings, frozen=True, kw_only=True):
+class AlertsSettings(ProcessSettings):
     """Settings of the alerts process. Alerts and email are configured in the cluster store."""
 
     https_proxy: str = ""

@@ -13,20 +13,20 @@ from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.value import Value
 
 
-class TryAlertRequest(Value, frozen=True, kw_only=True):
+class TryAlertRequest(Value):
     """Send a test notification for an alert."""
 
     name: str
 
 
-class TryAlertReply(Value, frozen=True, kw_only=True):
+class TryAlertReply(Value):
     """The destination accepted the test notification."""
 
     answer: str = ""
     """The destination's response."""
 
 
-class AlertDestination(Value, frozen=True, kw_only=True):
+class AlertDestination(Value):
     """Where and how to deliver one alert. The address is empty if its secret is missing."""
 
     address: str
@@ -35,13 +35,13 @@ class AlertDestination(Value, frozen=True, kw_only=True):
     password: str
 
 
-class AlertNotices(Value, frozen=True, kw_only=True):
+class AlertNotices(Value):
     """The recent problems that were over before the leader could detect them, by the name of the alert."""
 
     by_alert: dict[str, tuple[Issue, ...]] = {}
 
 
-class AlertPause(Value, frozen=True, kw_only=True):
+class AlertPause(Value):
     """Whether a rehearsal pauses alerts. The alerts process must not read the cluster, which has the join tokens."""
 
     is_paused: bool

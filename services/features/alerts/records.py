@@ -67,7 +67,7 @@ class AlertFormat(StrEnum):
     """No notifications, but a GET request at least once a minute, for a monitor that reports when they stop."""
 
 
-class Alert(Value, frozen=True, kw_only=True):
+class Alert(Value):
     name: str
     to: str
     """The redacted address, which any user can see."""

@@ -60,7 +60,7 @@ class NodeImage(Struct):
         return self._stored
 
 
-class PackagedApp(BuiltApp, frozen=True, kw_only=True):
+class PackagedApp(BuiltApp):
     """An application that is packaged and ready to upload."""
 
     program: PackedApplication | NodeImage

@@ -11,7 +11,7 @@ SERVE_COMMAND: Final = ("swarmctl", "dashboard", "serve")
 CERTIFICATE_PREFIX: Final = "swarmbus-dashboard-certificate-"
 
 
-class PublishedDashboard(SystemTask, frozen=True, kw_only=True):
+class PublishedDashboard(SystemTask):
     """The service that serves the dashboard on every manager."""
 
     KIND: ClassVar[str] = "dashboard"

@@ -51,7 +51,7 @@ To recover the cluster, save it as a file and run: swarmctl init root@NEW_HOST -
 """
 
 
-class Kit(Value, frozen=True, kw_only=True):
+class Kit(Value):
     to: str
     master_key: str
     credentials: dict[str, str] = {}

@@ -11,26 +11,26 @@ from swarmbus.kit.model.value import Value
 STATE_KIND, IMAGES_KIND = "state", "images"
 
 
-class UploadTurn(Value, frozen=True, kw_only=True):
+class UploadTurn(Value):
     """The version of the store that the upload job must have before it continues."""
 
     version: int
     check_requested_at: float = 0.0
 
 
-class SaveUploadStatusRequest(JobRequest, frozen=True, kw_only=True):
+class SaveUploadStatusRequest(JobRequest):
     """Store the status of cluster backups."""
 
     status: Status
 
 
-class KitSecretsRequest(Value, frozen=True, kw_only=True):
+class KitSecretsRequest(Value):
     """Read the master key, and the secrets with these names."""
 
     names: tuple[str, ...] = ()
 
 
-class KitSecrets(Value, frozen=True, kw_only=True):
+class KitSecrets(Value):
     """The values for a recovery kit."""
 
     master_key: str = ""
@@ -39,7 +39,7 @@ class KitSecrets(Value, frozen=True, kw_only=True):
     """The values of the requested secrets that exist, by name. The value of an external secret is empty."""
 
 
-class BackedUpItem(Value, frozen=True, kw_only=True):
+class BackedUpItem(Value):
     """The copy of the state, the images, a volume, or a database."""
 
     kind: str
@@ -65,7 +65,7 @@ class BackedUpItem(Value, frozen=True, kw_only=True):
         return f"the {self.kind}" if self.kind in {STATE_KIND, IMAGES_KIND} else f"{self.kind} {self.name}"
 
 
-class BackupGap(Value, frozen=True, kw_only=True):
+class BackupGap(Value):
     """Something that a recovery may not restore."""
 
     kind: str
@@ -75,12 +75,12 @@ class BackupGap(Value, frozen=True, kw_only=True):
     commands: tuple[SuggestedCommand, ...] = ()
 
 
-class ReportRequest(Value, frozen=True, kw_only=True):
+class ReportRequest(Value):
     checked_since: float = 0.0
     """If set, the leader checks the destination, unless it has done that for a request after this time."""
 
 
-class BackupReport(Value, frozen=True, kw_only=True):
+class BackupReport(Value):
     """The coverage of the cluster's backups."""
 
     mode: str

@@ -57,7 +57,7 @@ class Record(Protocol):
     NAME: ClassVar[str]
 
 
-class Settings(ClusterLocation, frozen=True, kw_only=True):
+class Settings(ClusterLocation):
     NAME: ClassVar[str] = SETTINGS_NAME
     mode: Mode
     key_id: str
@@ -74,7 +74,7 @@ class Settings(ClusterLocation, frozen=True, kw_only=True):
     """Identifies the destination and credentials in the user's kit. See ``derive_kit_digest``."""
 
 
-class UploadStatus(Value, frozen=True, kw_only=True):
+class UploadStatus(Value):
     as_of: float = 0.0
     """The time of the content of the last upload, or 0 before the first. It counts as current unless it is failing."""
     digest: str = ""
@@ -88,7 +88,7 @@ class UploadStatus(Value, frozen=True, kw_only=True):
     """Whether the error is about the destination as a whole: its address or its credentials."""
 
 
-class Loss(Value, frozen=True, kw_only=True):
+class Loss(Value):
     """A copy that the destination can no longer restore."""
 
     snapshot_id: str = ""
@@ -99,7 +99,7 @@ class Loss(Value, frozen=True, kw_only=True):
     """Completes a sentence that starts with the copy."""
 
 
-class Status(Value, frozen=True, kw_only=True):
+class Status(Value):
     """The outcome of the leader's uploads. Only the leader writes it."""
 
     NAME: ClassVar[str] = STATUS_NAME

@@ -7,7 +7,7 @@ from typing import ClassVar
 from swarmbus.kit.model.task_declarations import SystemTask
 
 
-class StateStoreTask(SystemTask, frozen=True, kw_only=True):
+class StateStoreTask(SystemTask):
     """The only task with the destination's credentials. It serves the other tasks, and runs the leader's requests."""
 
     KIND: ClassVar[str] = "state-store"

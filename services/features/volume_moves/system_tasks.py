@@ -21,7 +21,7 @@ MOVE_ID_BYTES: Final = 6
 _SECRET_NAME: Final = re.compile(rf"{MOVE_SECRET}-[0-9a-f]{{{2 * MOVE_ID_BYTES}}}")
 
 
-class _MoveTask(VolumeTask, frozen=True, kw_only=True):
+class _MoveTask(VolumeTask):
     IS_TEMPORARY: ClassVar[bool] = True
     IS_CANCELED_BY_PIN: ClassVar[bool] = True
 
@@ -30,7 +30,7 @@ class _MoveTask(VolumeTask, frozen=True, kw_only=True):
         return [each.secret_id for each in task.container.secrets if each.target.name == MOVE_SECRET]
 
 
-class MoveSend(_MoveTask, frozen=True, kw_only=True):
+class MoveSend(_MoveTask):
     """A job that sends a volume to another node."""
 
     KIND: ClassVar[str] = "move-send"
@@ -40,7 +40,7 @@ class MoveSend(_MoveTask, frozen=True, kw_only=True):
     """Whether this is the last pass, for which the volume's tasks are stopped."""
 
 
-class MoveReceive(_MoveTask, frozen=True, kw_only=True):
+class MoveReceive(_MoveTask):
     """A service that receives a volume from another node."""
 
     KIND: ClassVar[str] = "move-receive"

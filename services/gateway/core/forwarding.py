@@ -14,10 +14,9 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from msgspec import Struct
-
 from swarmbus.kit.errors import ErrorReason, SwarmError, Unavailable
 from swarmbus.kit.model.backoff import back_off_s
+from swarmbus.kit.model.value import FrozenStruct
 
 PAUSE_FIRST_S = 0.05
 PAUSE_LONGEST_S = 1.0
@@ -34,7 +33,7 @@ class RequestOrigin(Enum):
     """Another manager's gateway, which has already forwarded the call once."""
 
 
-class FailedAttempt(Struct, frozen=True, kw_only=True):
+class FailedAttempt(FrozenStruct):
     """One failed attempt."""
 
     number: int
@@ -44,16 +43,16 @@ class FailedAttempt(Struct, frozen=True, kw_only=True):
     error: SwarmError
 
 
-class ReturnError(Struct, frozen=True, kw_only=True):
+class ReturnError(FrozenStruct):
     """Return the error to the caller."""
 
 
-class ForwardToLeader(Struct, frozen=True, kw_only=True):
+class ForwardToLeader(FrozenStruct):
     node_id: str
     addr: str
 
 
-class WaitForLeaderChange(Struct, frozen=True, kw_only=True):
+class WaitForLeaderChange(FrozenStruct):
     """Retry the call locally when leadership changes, or after ``at_most_s`` seconds."""
 
     at_most_s: float

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from msgspec import Struct
-
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.messages.idempotency import OrderId
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.value import FrozenStruct, Value
 
 
-class Caller(Value, frozen=True, kw_only=True):
+class Caller(Value):
     """The node or user that makes a request.
 
     Set by the listener for direct peers, or by the gateway for forwarded calls.
@@ -43,7 +41,7 @@ class Caller(Value, frozen=True, kw_only=True):
     """The key or token digest that a user presented. A gateway sets it only for the methods that manage sessions."""
 
 
-class Meta(Value, frozen=True, kw_only=True):
+class Meta(Value):
     """The metadata that is sent with a request."""
 
     caller: Caller | None = None
@@ -56,7 +54,7 @@ class Meta(Value, frozen=True, kw_only=True):
     """The client's idempotency key."""
 
 
-class Limits(Struct, frozen=True, kw_only=True):
+class Limits(FrozenStruct):
     """The limits of a connection, and what happens when each is reached."""
 
     frame_bytes_max: int = 4 << 20
@@ -98,7 +96,7 @@ class Limits(Struct, frozen=True, kw_only=True):
     """The maximum number of connections that haven't sent HELLO. A new one evicts the oldest."""
 
 
-class Context(Struct, frozen=True, kw_only=True):
+class Context(FrozenStruct):
     """The information that a handler receives in addition to the request."""
 
     caller: Caller
@@ -123,13 +121,13 @@ RawCallHandler = Callable[[Context, bytes], Awaitable[bytes]]
 RawFeedHandler = Callable[[Context, bytes], AsyncIterator[bytes]]
 
 
-class LocalAddress(Struct, frozen=True, kw_only=True):
+class LocalAddress(FrozenStruct):
     """The address of a Unix socket on this node."""
 
     path: str
 
 
-class RemoteAddress(Struct, frozen=True, kw_only=True):
+class RemoteAddress(FrozenStruct):
     """The address of a manager's TCP socket.
 
     The server's public key comes from its certificate, which is verified against the root CAs.

@@ -21,12 +21,12 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from cryptography.x509.oid import ExtensionOID, NameOID
-from msgspec import Struct
 
 from swarmbus.kit.bus.call_types import Caller
 from swarmbus.kit.bus.node_key import KEY_FILE, NodeKey, derive_key_pair, generate_key, load_key, save_key
 from swarmbus.kit.errors import DataLoss, NotFound, PermissionDenied, SwarmError, Unauthenticated, Unavailable
 from swarmbus.kit.model.security.certificates import CERTIFICATE_ERRORS
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.files import make_directory, write_atomic
 
 ROOTS_FILE = "swarm-root-ca.crt"
@@ -51,7 +51,7 @@ _KNOWN_EXTENSIONS = frozenset(
 )
 
 
-class _VerifiedCertificate(Struct, frozen=True, kw_only=True):
+class _VerifiedCertificate(FrozenStruct):
     """The contents of a certificate that chains to a trusted root."""
 
     caller: Caller

@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.kit.bus.call_types import (
@@ -36,7 +35,7 @@ from swarmbus.kit.bus.requests import resolve_future
 from swarmbus.kit.errors import PermissionDenied, SwarmError, Unauthenticated
 from swarmbus.kit.messages.idempotency import Order
 from swarmbus.kit.messages.method import ANYONE, MANAGER, Call, Cast, Feed
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.value import FrozenStruct, Value
 from swarmbus.kit.wire.chunking import MessageChunker, encode_in_parts, join_parts
 from swarmbus.kit.wire.codec import decode, decode_strict, encode
 
@@ -48,7 +47,7 @@ Sending a part at least this often shows the caller that the call is making prog
 Pack = Callable[[Any], bytes]
 
 
-class CallEntry(Struct, frozen=True, kw_only=True):
+class CallEntry(FrozenStruct):
     """The handler of a call. The reply is ``pack(await run(context, body))``."""
 
     name: str
@@ -62,7 +61,7 @@ class CallEntry(Struct, frozen=True, kw_only=True):
     """
 
 
-class PromptEntry(Struct, frozen=True, kw_only=True):
+class PromptEntry(FrozenStruct):
     """The handler of a call that runs without an asyncio task.
 
     ``take(context, body, on_result)`` passes the encoded reply to the callback.
@@ -83,7 +82,7 @@ class PromptEntry(Struct, frozen=True, kw_only=True):
         return CallEntry(name=self.name, roles=self.roles, run=run, pack=bytes)
 
 
-class FeedEntry(Struct, frozen=True, kw_only=True):
+class FeedEntry(FrozenStruct):
     """The handler of a stream. Each item of ``open(context, body)`` is encoded with ``pack``."""
 
     name: str
@@ -92,7 +91,7 @@ class FeedEntry(Struct, frozen=True, kw_only=True):
     pack: Pack
 
 
-class CastEntry(Struct, frozen=True, kw_only=True):
+class CastEntry(FrozenStruct):
     name: str
     roles: frozenset[str]
     take: Callable[[Context, bytes], None]

@@ -10,11 +10,10 @@ import random
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-from msgspec import Struct
-
 from swarmbus.kit.bus.api import Bus
 from swarmbus.kit.messages.supervise import Facts, NodeReport, ShutdownNotice
 from swarmbus.kit.model.objects import ManagerPeer
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.clock import Clock
 from swarmbus.kit.runtime.ids import IdSource
 
@@ -58,7 +57,7 @@ class Node(Protocol):
         """
 
 
-class AppDependencies(Struct, frozen=True, kw_only=True):
+class AppDependencies(FrozenStruct):
     """The external dependencies that an app may use."""
 
     process: str

@@ -15,6 +15,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec.structs import fields
 
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.log import Format
 
 ENVIRONMENT_PREFIX = "SWARMBUS_"
@@ -27,7 +28,7 @@ PositiveInt = Annotated[int, msgspec.Meta(gt=0)]
 LogLevel = Literal["debug", "info", "warn", "error", "fatal", "panic"]
 
 
-class ProcessSettings(msgspec.Struct, frozen=True, kw_only=True):
+class ProcessSettings(FrozenStruct):
     """The settings of every node process. Subclasses must repeat ``frozen=True, kw_only=True``."""
 
     state_dir: Path

@@ -8,17 +8,17 @@ from swarmbus.kit.model.apps.app import App, AppChange
 from swarmbus.kit.model.value import Value
 
 
-class ListAppsRequest(Value, frozen=True, kw_only=True):
+class ListAppsRequest(Value):
     """Get one application or, without a name, all of them without their variables. Other users' stacks are omitted."""
 
     name: str = ""
 
 
-class AppList(Value, frozen=True, kw_only=True):
+class AppList(Value):
     apps: dict[str, App] = {}
 
 
-class UpdateAppRequest(Order, frozen=True, kw_only=True):
+class UpdateAppRequest(Order):
     """Change an application without a release."""
 
     stack: str

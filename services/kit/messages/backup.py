@@ -17,7 +17,7 @@ GROUP_BYTES_MAX = 1_400_000
 """The maximum size of a backup item that holds a group of objects that must be restored together."""
 
 
-class StoredObject(Value, frozen=True, kw_only=True):
+class StoredObject(Value):
     """One object in its stored form."""
 
     table: str
@@ -25,11 +25,11 @@ class StoredObject(Value, frozen=True, kw_only=True):
     """The encoded object. ``kit.state.tables`` decodes it based on ``table``."""
 
 
-class BackupRequest(Value, frozen=True, kw_only=True):
+class BackupRequest(Value):
     """Request all objects except running tasks."""
 
 
-class BackupItem(Value, frozen=True, kw_only=True):
+class BackupItem(Value):
     """One part of a backup, which can be restored with one request.
 
     All parts have the same store ``version``. ``total`` is the number of objects in the whole backup.
@@ -45,7 +45,7 @@ class BackupItem(Value, frozen=True, kw_only=True):
     """Whether the backup records where local volumes are. Backups from earlier releases don't."""
 
 
-class RestoreRequest(Value, frozen=True, kw_only=True):
+class RestoreRequest(Value):
     """Restore objects in one transaction. Existing objects are left unchanged, so a part can be sent again."""
 
     objects: tuple[StoredObject, ...]
@@ -60,7 +60,7 @@ class RestoreRequest(Value, frozen=True, kw_only=True):
     """
 
 
-class RestoreReply(Value, frozen=True, kw_only=True):
+class RestoreReply(Value):
     """The number of objects that were created or changed. The other objects already exist or can't be restored."""
 
     written: int

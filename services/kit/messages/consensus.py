@@ -13,13 +13,13 @@ from swarmbus.kit.messages.method import MANAGERS, Call, Cast, Feed, Owner
 from swarmbus.kit.model.value import Value
 
 
-class RaftMessage(Value, frozen=True, kw_only=True):
+class RaftMessage(Value):
     """One Raft protocol message."""
 
     message: bytes
 
 
-class NotAMember(Value, frozen=True, kw_only=True):
+class NotAMember(Value):
     """The receiver doesn't recognize the sender as a member."""
 
     reason: str
@@ -31,7 +31,7 @@ RAFT = Cast(name="consensus.raft", message=RaftMessage, owner=Owner.RAFT, roles=
 NOT_A_MEMBER = Cast(name="consensus.refused", message=NotAMember, owner=Owner.RAFT, roles=MANAGERS)
 
 
-class Membership(Value, frozen=True, kw_only=True):
+class Membership(Value):
     """A manager's view of the Raft membership, from which the receiver can detect its own removal."""
 
     configuration: bytes
@@ -55,7 +55,7 @@ def build_superseded_error() -> Unavailable:
     return Unavailable(message, Details(reason=ErrorReason.SUPERSEDED))
 
 
-class SnapshotRequest(Value, frozen=True, kw_only=True):
+class SnapshotRequest(Value):
     """A request for a snapshot from a member that is too far behind to catch up from the log.
 
     To resume an interrupted transfer, set ``index`` to the index of the snapshot's last entry.
@@ -66,7 +66,7 @@ class SnapshotRequest(Value, frozen=True, kw_only=True):
     """The sequence number of the first chunk to send."""
 
 
-class SnapshotChunk(Value, frozen=True, kw_only=True):
+class SnapshotChunk(Value):
     """One chunk of a snapshot. Chunks are sent in order."""
 
     index: int

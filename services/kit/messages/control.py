@@ -28,7 +28,7 @@ from swarmbus.kit.model.states import Membership, Role, TaskState
 from swarmbus.kit.model.value import Value
 
 
-class Filters(Value, frozen=True, kw_only=True):
+class Filters(Value):
     """Selects the objects to list.
 
     Fields are combined with AND, and the values of a field with OR. A label without a value matches any value.
@@ -50,7 +50,7 @@ class Filters(Value, frozen=True, kw_only=True):
     """For nodes only: whether to include nodes that were archived after being down for a long time."""
 
 
-class ListRequest(Value, frozen=True, kw_only=True):
+class ListRequest(Value):
     """List objects. The method that is called determines their type."""
 
     filters: Filters = Filters()
@@ -61,14 +61,14 @@ class ListRequest(Value, frozen=True, kw_only=True):
     """The maximum number of tasks, or 0 for all. Tasks that should be running but aren't come first."""
 
 
-class GetRequest(Value, frozen=True, kw_only=True):
+class GetRequest(Value):
     """Get one object by ID, exact name, or unambiguous ID prefix."""
 
     ref: str
     stale: bool = False
 
 
-class ClusterReply(Value, frozen=True, kw_only=True):
+class ClusterReply(Value):
     """The cluster without its keys. Join tokens are included."""
 
     cluster: Cluster
@@ -78,46 +78,46 @@ ImageCopyState = Literal["", "copying", "failed", "unknown"]
 """The progress of copying the services' images that only one node serves. Empty if there is nothing to copy."""
 
 
-class NodeReply(Value, frozen=True, kw_only=True):
+class NodeReply(Value):
     """One node, with ``manager_status`` filled in."""
 
     node: Node
     image_copies: ImageCopyState = ""
 
 
-class NodeList(Value, frozen=True, kw_only=True):
+class NodeList(Value):
     """Nodes, sorted by hostname and then ID."""
 
     nodes: tuple[Node, ...] = ()
 
 
-class ServiceReply(Value, frozen=True, kw_only=True):
+class ServiceReply(Value):
     """One service."""
 
     service: Service
 
 
-class ServiceList(Value, frozen=True, kw_only=True):
+class ServiceList(Value):
     """Services, sorted by name."""
 
     services: tuple[Service, ...] = ()
 
 
-class TaskReply(Value, frozen=True, kw_only=True):
+class TaskReply(Value):
     """One task and its spec."""
 
     task: Task
     spec: SpecVersion | None = None
 
 
-class TaskList(Value, frozen=True, kw_only=True):
+class TaskList(Value):
     """Tasks, sorted by service, slot, and then newest first, with the specs that they refer to."""
 
     tasks: tuple[Task, ...] = ()
     specs: tuple[SpecVersion, ...] = ()
 
 
-class UpdateClusterRequest(Order, frozen=True, kw_only=True):
+class UpdateClusterRequest(Order):
     """Update the cluster's spec, and rotate the selected tokens and keys."""
 
     version: int
@@ -135,7 +135,7 @@ class UpdateClusterRequest(Order, frozen=True, kw_only=True):
     """Whether the spec may remove the external CAs, or rotate to a root whose key is stored in the cluster."""
 
 
-class UpdateNodeRequest(Order, frozen=True, kw_only=True):
+class UpdateNodeRequest(Order):
     """Change a node's spec: availability, labels, desired role."""
 
     node_id: NodeId
@@ -145,14 +145,14 @@ class UpdateNodeRequest(Order, frozen=True, kw_only=True):
     """Whether to drain the node even if a service with a volume per slot would lose the majority of its replicas."""
 
 
-class RemoveNodeRequest(Order, frozen=True, kw_only=True):
+class RemoveNodeRequest(Order):
     """Remove a node. Removing a READY node requires ``force``."""
 
     node_id: NodeId
     force: bool = False
 
 
-class DepartRequest(Value, frozen=True, kw_only=True):
+class DepartRequest(Value):
     """A node's request to leave the cluster permanently.
 
     The node is demoted if it is a manager, and its tasks are moved. It then stops and is removed.
@@ -166,7 +166,7 @@ class DepartRequest(Value, frozen=True, kw_only=True):
     """Whether an earlier request has started the drain, so that the images aren't checked again."""
 
 
-class DepartReply(Value, frozen=True, kw_only=True):
+class DepartReply(Value):
     """The progress of a node that is leaving."""
 
     tasks: int = 0
@@ -186,7 +186,7 @@ class DepartReply(Value, frozen=True, kw_only=True):
 ALL_PROTECTIONS = "*"
 
 
-class CreateServiceRequest(Order, frozen=True, kw_only=True):
+class CreateServiceRequest(Order):
     """Create a service. Repeating a request with the same request ID creates only one service."""
 
     spec: ServiceSpec
@@ -195,7 +195,7 @@ class CreateServiceRequest(Order, frozen=True, kw_only=True):
     """The options that a port may lose if the service takes it over in its stack. ``*`` matches every option."""
 
 
-class UpdateServiceRequest(Order, frozen=True, kw_only=True):
+class UpdateServiceRequest(Order):
     """Replace a service's spec, roll back to the previous spec, or pause or resume its update.
 
     ``version`` is the version of the service that the client read, for optimistic locking.
@@ -237,19 +237,19 @@ def build_spec_update(service: Service, spec: ServiceSpec) -> UpdateServiceReque
     )
 
 
-class RemoveServiceRequest(Order, frozen=True, kw_only=True):
+class RemoveServiceRequest(Order):
     """Remove a service and its tasks."""
 
     service_id: ServiceId
 
 
-class RemoveTaskRequest(Order, frozen=True, kw_only=True):
+class RemoveTaskRequest(Order):
     """Delete a task from the store, regardless of its state."""
 
     task_id: TaskId
 
 
-class ServiceStatus(Value, frozen=True, kw_only=True):
+class ServiceStatus(Value):
     """Counts of a service's tasks."""
 
     service_id: ServiceId
@@ -262,7 +262,7 @@ class ServiceStatus(Value, frozen=True, kw_only=True):
     """The number of running canary tasks, which ``running`` doesn't include."""
 
 
-class TaskCount(Value, frozen=True, kw_only=True):
+class TaskCount(Value):
     """The number of a service's tasks in one observed state. The service may have been removed."""
 
     service_id: ServiceId
@@ -270,32 +270,32 @@ class TaskCount(Value, frozen=True, kw_only=True):
     tasks: int
 
 
-class CountTasksRequest(Value, frozen=True, kw_only=True):
+class CountTasksRequest(Value):
     """Count tasks by service and state."""
 
     stale: bool = False
 
 
-class TaskCounts(Value, frozen=True, kw_only=True):
+class TaskCounts(Value):
     """The task counts. Counts of 0 are omitted."""
 
     counts: tuple[TaskCount, ...] = ()
 
 
-class StatusesRequest(Value, frozen=True, kw_only=True):
+class StatusesRequest(Value):
     """Request the task counts of these services, or of all services if the list is empty."""
 
     service_ids: tuple[ServiceId, ...] = ()
     stale: bool = False
 
 
-class StatusesReply(Value, frozen=True, kw_only=True):
+class StatusesReply(Value):
     """The counts, in the requested order."""
 
     statuses: tuple[ServiceStatus, ...] = ()
 
 
-class WatchObjects(Value, frozen=True, kw_only=True):
+class WatchObjects(Value):
     """Watch objects for changes, starting now (version 0), after a version, or at a time."""
 
     tables: tuple[str, ...] = ()
@@ -319,7 +319,7 @@ class WatchObjects(Value, frozen=True, kw_only=True):
     """Whether to keep streaming new events. Otherwise, the stream closes after the past events."""
 
 
-class ObjectEvent(Value, frozen=True, kw_only=True):
+class ObjectEvent(Value):
     """A change to one object."""
 
     action: str
@@ -331,7 +331,7 @@ class ObjectEvent(Value, frozen=True, kw_only=True):
     """The object's previous state, if it was requested."""
 
 
-class ObjectEvents(Value, frozen=True, kw_only=True):
+class ObjectEvents(Value):
     """The events of one transaction. The first item of a watch has no events and gives the starting version."""
 
     version: int
@@ -351,7 +351,7 @@ class ObjectEvents(Value, frozen=True, kw_only=True):
     """The name of the actor's account on its host, if known. It is only for display."""
 
 
-class VersionReply(Value, frozen=True, kw_only=True):
+class VersionReply(Value):
     """The version and identity of the responding node."""
 
     version: str
@@ -361,7 +361,7 @@ class VersionReply(Value, frozen=True, kw_only=True):
     """The node's current time, in seconds since the epoch."""
 
 
-class CallerInfo(Value, frozen=True, kw_only=True):
+class CallerInfo(Value):
     """The caller's identity, as determined by this gateway."""
 
     name: str = ""

@@ -14,21 +14,21 @@ CHECKED_OBJECTS_MAX: Final = 200
 PayloadAction = Literal["create", "rotate", "update"]
 
 
-class PlannedSecret(Value, frozen=True, kw_only=True):
+class PlannedSecret(Value):
     """A secret that a deployment creates, rotates, or relabels. The spec has no data."""
 
     action: PayloadAction
     spec: SecretSpec
 
 
-class PlannedConfig(Value, frozen=True, kw_only=True):
+class PlannedConfig(Value):
     """A config that a deployment creates, rotates, or relabels. The spec has no data."""
 
     action: PayloadAction
     spec: ConfigSpec
 
 
-class CheckDeploymentRequest(Value, frozen=True, kw_only=True):
+class CheckDeploymentRequest(Value):
     """Check whether the cluster would accept a deployment's writes from this user, without changing anything.
 
     If it wouldn't, the call fails with the error of the first rejected write. Services refer to a network, secret, or
@@ -46,7 +46,7 @@ class CheckDeploymentRequest(Value, frozen=True, kw_only=True):
     """Whether ports may lose protections, such as ``basic-auth``."""
 
 
-class ExposedVolume(Value, frozen=True, kw_only=True):
+class ExposedVolume(Value):
     """A volume that an admin-only service gains, although an operator could have written to it."""
 
     name: str
@@ -62,7 +62,7 @@ class ExposedVolume(Value, frozen=True, kw_only=True):
         )
 
 
-class CheckDeploymentReply(Value, frozen=True, kw_only=True):
+class CheckDeploymentReply(Value):
     exposed_volumes: tuple[ExposedVolume, ...] | None = None
     """None for a user who isn't an admin."""
 

@@ -15,7 +15,7 @@ DIRECTORY_UNREACHABLE = "directory unreachable"
 """The state of a finding about a service that last used a bind mount on a node that is down or drained."""
 
 
-class HistoryRequest(Value, frozen=True, kw_only=True):
+class HistoryRequest(Value):
     """Request the audit log history of one object of any type, by ID, name, or ID prefix."""
 
     ref: str
@@ -25,7 +25,7 @@ class HistoryRequest(Value, frozen=True, kw_only=True):
     """The maximum number of transactions. The newest ones are returned."""
 
 
-class HistoryReply(Value, frozen=True, kw_only=True):
+class HistoryReply(Value):
     """Transactions in order, with each object's state before and after."""
 
     steps: tuple[ObjectEvents, ...] = ()
@@ -33,14 +33,14 @@ class HistoryReply(Value, frozen=True, kw_only=True):
     """The store version after which the history is complete."""
 
 
-class WhyRequest(Value, frozen=True, kw_only=True):
+class WhyRequest(Value):
     """Request the reasons that a task, service, node, or stack isn't in its desired state."""
 
     ref: str
     stale: bool = False
 
 
-class WhyReply(Value, frozen=True, kw_only=True):
+class WhyReply(Value):
     """The findings, most relevant first. Empty if the object is in its desired state."""
 
     noun: str

@@ -20,20 +20,19 @@ or belongs to another caller. It records an event with the user, the task, and t
 
 from __future__ import annotations
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.kit.messages.method import MANAGERS, NODES, Call, Empty, Owner, declare_leader_call, declare_leader_stream
 from swarmbus.kit.model.ids import ExecId, TaskId
 from swarmbus.kit.model.states import LogStream
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.value import FrozenStruct, Value
 from swarmbus.kit.model.workloads.stack_image_store import STORE_COMMAND
 
 CHUNK_BYTES_MAX = 64 << 10
 """The maximum size of one chunk of input or output."""
 
 
-class RunCommand(Value, frozen=True, kw_only=True, tag="command"):
+class RunCommand(Value, tag="command"):
     """Run a command inside the task."""
 
     argv: tuple[str, ...]
@@ -46,32 +45,32 @@ class RunCommand(Value, frozen=True, kw_only=True, tag="command"):
     """Whether the user sends input. Otherwise, the command's standard input is empty."""
 
 
-class Attach(Value, frozen=True, kw_only=True, tag="attach"):
+class Attach(Value, tag="attach"):
     """Attach to the task's main process. If the driver can't attach, the output is followed and input is rejected."""
 
     input: bool = False
 
 
-class ReadFiles(Value, frozen=True, kw_only=True, tag="read-files"):
+class ReadFiles(Value, tag="read-files"):
     """Send a file or directory of the task as a tar archive."""
 
     path: str
 
 
-class WriteFiles(Value, frozen=True, kw_only=True, tag="write-files"):
+class WriteFiles(Value, tag="write-files"):
     """Extract a tar archive, which is sent as input, into a directory of the task."""
 
     path: str
 
 
-class ForwardPort(Value, frozen=True, kw_only=True, tag="forward-port"):
+class ForwardPort(Value, tag="forward-port"):
     """Forward one TCP connection to a port of the task."""
 
     port: str
     """The port's name or target number. Empty selects the first port."""
 
 
-class Measure(Value, frozen=True, kw_only=True, tag="measure"):
+class Measure(Value, tag="measure"):
     """Report the task's resource usage."""
 
     interval_s: float = 0.0
@@ -81,7 +80,7 @@ class Measure(Value, frozen=True, kw_only=True, tag="measure"):
 Act = RunCommand | Attach | ReadFiles | WriteFiles | ForwardPort | Measure
 
 
-class ExecSource(Value, frozen=True, kw_only=True):
+class ExecSource(Value):
     """A command on the session's node that receives the user's input, and whose output becomes the session's input."""
 
     task_id: TaskId
@@ -97,7 +96,7 @@ class ExecSource(Value, frozen=True, kw_only=True):
         return OpenExec(task_id=self.task_id, act=self.act)
 
 
-class OpenExec(Value, frozen=True, kw_only=True):
+class OpenExec(Value):
     """A user's request to open an exec session in a task."""
 
     task_id: TaskId
@@ -105,7 +104,7 @@ class OpenExec(Value, frozen=True, kw_only=True):
     source: ExecSource | None = None
 
 
-class ExecRequest(Value, frozen=True, kw_only=True):
+class ExecRequest(Value):
     """The dispatcher's request that an agent serve an exec session."""
 
     conversation_id: ExecId
@@ -116,14 +115,14 @@ class ExecRequest(Value, frozen=True, kw_only=True):
     source: ExecSource | None = None
 
 
-class TerminalSize(Value, frozen=True, kw_only=True):
+class TerminalSize(Value):
     """The size of the user's terminal."""
 
     rows: int
     columns: int
 
 
-class ExecInput(Value, frozen=True, kw_only=True):
+class ExecInput(Value):
     """Input for one exec session, sent from the user through the dispatcher to the agent."""
 
     conversation_id: ExecId
@@ -135,20 +134,20 @@ class ExecInput(Value, frozen=True, kw_only=True):
     size: TerminalSize | None = None
 
 
-class ServeExec(Value, frozen=True, kw_only=True):
+class ServeExec(Value):
     """An agent accepts an exec session and requests its input."""
 
     conversation_id: ExecId
 
 
-class OutputChunk(Value, frozen=True, kw_only=True):
+class OutputChunk(Value):
     """A chunk of output."""
 
     stream: LogStream = LogStream.STDOUT
     data: bytes
 
 
-class Measured(Value, frozen=True, kw_only=True):
+class Measured(Value):
     """A task's resource usage."""
 
     at: float
@@ -159,7 +158,7 @@ class Measured(Value, frozen=True, kw_only=True):
     pids: int = 0
 
 
-class ExecOutput(Value, frozen=True, kw_only=True):
+class ExecOutput(Value):
     """Output from one exec session."""
 
     conversation_id: ExecId
@@ -182,7 +181,7 @@ SERVE = declare_leader_stream("exec.serve", ServeExec, ExecInput, NODES)
 PUBLISH = Call(name="exec.publish", request=ExecOutput, reply=Empty, owner=Owner.DISPATCHER, roles=NODES, leader=True)
 
 
-class TaskCall[Request, Event](Struct, frozen=True, kw_only=True):
+class TaskCall[Request, Event](FrozenStruct):
     """Declares a program in a task that exchanges typed messages with its caller (``operations/task_calls.py``).
 
     Each message is a line of JSON. Both sides ignore unknown fields, because their versions can differ.

@@ -11,51 +11,51 @@ from swarmbus.kit.model.objects import Extension, Resource
 from swarmbus.kit.model.value import Value
 
 
-class ExtensionReply(Value, frozen=True, kw_only=True):
+class ExtensionReply(Value):
     """One extension."""
 
     extension: Extension
 
 
-class ExtensionList(Value, frozen=True, kw_only=True):
+class ExtensionList(Value):
     """Extensions, sorted by name."""
 
     extensions: tuple[Extension, ...] = ()
 
 
-class CreateExtensionRequest(Order, frozen=True, kw_only=True):
+class CreateExtensionRequest(Order):
     """Create an extension. Repeating a request with the same request ID creates only one."""
 
     spec: ExtensionSpec
     request_id: str = ""
 
 
-class RemoveExtensionRequest(Order, frozen=True, kw_only=True):
+class RemoveExtensionRequest(Order):
     """Remove an extension. Fails if resources of its kind exist."""
 
     extension_id: ExtensionId
 
 
-class ResourceReply(Value, frozen=True, kw_only=True):
+class ResourceReply(Value):
     """One resource with its payload."""
 
     resource: Resource
 
 
-class ResourceList(Value, frozen=True, kw_only=True):
+class ResourceList(Value):
     """Resources, sorted by name, with their payloads."""
 
     resources: tuple[Resource, ...] = ()
 
 
-class CreateResourceRequest(Order, frozen=True, kw_only=True):
+class CreateResourceRequest(Order):
     """Create a resource of an existing kind. Repeating a request with the same request ID creates only one."""
 
     spec: ResourceSpec
     request_id: str = ""
 
 
-class UpdateResourceRequest(Order, frozen=True, kw_only=True):
+class UpdateResourceRequest(Order):
     """Update a resource's labels and payload. Its name and kind are immutable."""
 
     resource_id: ResourceId
@@ -63,7 +63,7 @@ class UpdateResourceRequest(Order, frozen=True, kw_only=True):
     spec: ResourceSpec
 
 
-class RemoveResourceRequest(Order, frozen=True, kw_only=True):
+class RemoveResourceRequest(Order):
     """Remove a resource."""
 
     resource_id: ResourceId

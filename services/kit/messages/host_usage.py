@@ -11,7 +11,7 @@ from swarmbus.kit.model.status.disk_space import are_inodes_exhausted, are_inode
 from swarmbus.kit.model.value import Value
 
 
-class HostUsage(Value, frozen=True, kw_only=True):
+class HostUsage(Value):
     """The resource usage of all processes on a host, including those that aren't tasks."""
 
     cpus: int
@@ -24,7 +24,7 @@ class HostUsage(Value, frozen=True, kw_only=True):
     """The memory that a new task can use, within the limits of the node's own cgroups."""
 
 
-class DiskCategory(Value, frozen=True, kw_only=True):
+class DiskCategory(Value):
     """The space that one kind of data takes on a disk."""
 
     kind: str
@@ -36,7 +36,7 @@ class DiskCategory(Value, frozen=True, kw_only=True):
         return self.kind.replace("_", " ")
 
 
-class DiskUsage(Value, frozen=True, kw_only=True):
+class DiskUsage(Value):
     """The capacity of one of a node's disks."""
 
     path: str
@@ -60,14 +60,14 @@ class DiskUsage(Value, frozen=True, kw_only=True):
         return lacks_inodes or is_disk_full(self.size_bytes, self.free_bytes, was_full=was_full)
 
 
-class TaskUsage(Value, frozen=True, kw_only=True):
+class TaskUsage(Value):
     """The total resource usage of a node's running tasks."""
 
     cpu_cores: float
     memory_bytes: int
 
 
-class NodeUsage(Value, frozen=True, kw_only=True):
+class NodeUsage(Value):
     """The usage that a node last reported."""
 
     node_id: NodeId
@@ -77,11 +77,11 @@ class NodeUsage(Value, frozen=True, kw_only=True):
     disks: tuple[DiskUsage, ...] = ()
 
 
-class NodeUsageRequest(Value, frozen=True, kw_only=True):
+class NodeUsageRequest(Value):
     """Request the CPU, memory, and disk usage of each node's host."""
 
 
-class NodeUsageList(Value, frozen=True, kw_only=True):
+class NodeUsageList(Value):
     """The usage of each connected node."""
 
     nodes: tuple[NodeUsage, ...] = ()

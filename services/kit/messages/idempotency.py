@@ -39,7 +39,7 @@ class Identity(NamedTuple):
     """The client's oldest sequence number whose outcome may still be requested."""
 
 
-class OrderId(Value, frozen=True, kw_only=True):
+class OrderId(Value):
     """Identifies one write request of one client."""
 
     client: Annotated[str, Meta(min_length=1, max_length=64)]
@@ -61,14 +61,14 @@ class OrderId(Value, frozen=True, kw_only=True):
         )
 
 
-class Order(Value, frozen=True, kw_only=True):
+class Order(Value):
     """The fields that all write requests have in common."""
 
     order_id: OrderId | None = None
     """The ID of this write request. A request with an ID is never executed twice."""
 
 
-class OutcomeRequest(Value, frozen=True, kw_only=True):
+class OutcomeRequest(Value):
     """Query whether a write request was executed, and prevent it from being executed later."""
 
     order_id: OrderId
@@ -76,7 +76,7 @@ class OutcomeRequest(Value, frozen=True, kw_only=True):
     """The maximum age, in seconds, that the write request can have at the time of the reply."""
 
 
-class OutcomeReply(Value, frozen=True, kw_only=True):
+class OutcomeReply(Value):
     """The outcome of a write request."""
 
     is_done: bool | None = False

@@ -23,7 +23,7 @@ PublicKey = Annotated[bytes, Meta(max_length=2048)]
 """A public key as a DER SubjectPublicKeyInfo. The longest RSA keys in use need a quarter of the length limit."""
 
 
-class JoinInfo(Value, frozen=True, kw_only=True):
+class JoinInfo(Value):
     """The public information that a joining host gets before it authenticates."""
 
     roots: bytes
@@ -31,7 +31,7 @@ class JoinInfo(Value, frozen=True, kw_only=True):
     managers: tuple[ManagerPeer, ...]
 
 
-class Bootstrap(Value, frozen=True, kw_only=True):
+class Bootstrap(Value):
     """A request from the first node's supervisor to its own ca process to create a cluster."""
 
     public_key: bytes
@@ -39,7 +39,7 @@ class Bootstrap(Value, frozen=True, kw_only=True):
     cluster_id: ClusterId
 
 
-class Issued(Value, frozen=True, kw_only=True):
+class Issued(Value):
     """An issued certificate and its root CAs."""
 
     node_id: NodeId
@@ -51,7 +51,7 @@ class Issued(Value, frozen=True, kw_only=True):
     """The root CA bundle, in PEM format."""
 
 
-class IssueRequest(Value, frozen=True, kw_only=True):
+class IssueRequest(Value):
     """A request for a node certificate, from a caller that has only a join token.
 
     The certificate is issued for the key that the caller authenticated its connection with.
@@ -65,7 +65,7 @@ class IssueRequest(Value, frozen=True, kw_only=True):
     """The remote API address that a joining manager advertises."""
 
 
-class RenewRequest(Value, frozen=True, kw_only=True):
+class RenewRequest(Value):
     """A node's request for a new certificate for the key that it connected with.
 
     The certificate has the node's observed role, as opposed to the desired role in its spec.
@@ -79,7 +79,7 @@ ISSUE = Call(name="identity.issue", request=IssueRequest, reply=Issued, owner=Ow
 RENEW = declare_leader_call("identity.renew", RenewRequest, Issued, Owner.CA, NODES)
 
 
-class ReturnRequest(Value, frozen=True, kw_only=True):
+class ReturnRequest(Value):
     """A node whose certificate expired while it was offline requests a new one. Its key identifies it."""
 
     remote_addr: str = ""
@@ -88,7 +88,7 @@ class ReturnRequest(Value, frozen=True, kw_only=True):
 RETURN = declare_leader_call("identity.return", ReturnRequest, Issued, Owner.CA, OPEN, timeout_s=5.0)
 
 
-class InstalledRequest(Value, frozen=True, kw_only=True):
+class InstalledRequest(Value):
     """A node reports its address and confirms that it uses its newest certificate.
 
     A root CA rotation waits for this confirmation from the nodes.
@@ -103,7 +103,7 @@ class InstalledRequest(Value, frozen=True, kw_only=True):
 INSTALLED = declare_leader_call("identity.installed", InstalledRequest, Empty, Owner.CA, NODES)
 
 
-class IssueTlsRequest(Value, frozen=True, kw_only=True):
+class IssueTlsRequest(Value):
     """A node's request for a second certificate, which is used for TLS between gateways.
 
     The node's main key can't be used for TLS, because it supports only key agreement and not signing.
@@ -113,7 +113,7 @@ class IssueTlsRequest(Value, frozen=True, kw_only=True):
     """An ECDSA P-256 key. The private key never leaves the node."""
 
 
-class IssuedTls(Value, frozen=True, kw_only=True):
+class IssuedTls(Value):
     """A certificate with the node's names and role, for use by a standard TLS client and server."""
 
     certificate: bytes
@@ -126,11 +126,11 @@ class IssuedTls(Value, frozen=True, kw_only=True):
 ISSUE_TLS = declare_leader_call("identity.issue_tls", IssueTlsRequest, IssuedTls, Owner.CA, NODES)
 
 
-class UnlockKeyRequest(Value, frozen=True, kw_only=True):
+class UnlockKeyRequest(Value):
     """A manager requests the key that encrypts its state."""
 
 
-class UnlockKeyReply(Value, frozen=True, kw_only=True):
+class UnlockKeyReply(Value):
     """The unlock key. Empty if autolock is disabled."""
 
     unlock_key: str = ""

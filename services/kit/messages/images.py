@@ -15,7 +15,7 @@ from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.value import Value
 
 
-class ResolveImage(Value, frozen=True, kw_only=True):
+class ResolveImage(Value):
     """Resolve an image reference to its current digest."""
 
     image: str
@@ -27,7 +27,7 @@ class ResolveImage(Value, frozen=True, kw_only=True):
     stack: str = ""
 
 
-class RegistryImage(Value, frozen=True, kw_only=True):
+class RegistryImage(Value):
     """An image as its registry describes it."""
 
     digest: str
@@ -37,7 +37,7 @@ class RegistryImage(Value, frozen=True, kw_only=True):
     platforms: tuple[Platform, ...] = ()
 
 
-class ImageQuestion(Value, frozen=True, kw_only=True):
+class ImageQuestion(Value):
     """The dispatcher's request that an agent resolve an image."""
 
     question_id: QuestionId
@@ -51,7 +51,7 @@ class ImageQuestion(Value, frozen=True, kw_only=True):
     """Whether an operator chose the registry, which then must not resolve to a loopback or link-local address."""
 
 
-class ImageResult(Value, frozen=True, kw_only=True):
+class ImageResult(Value):
     """The result of resolving an image, as reported by a node's Docker engine."""
 
     question_id: QuestionId
@@ -69,14 +69,14 @@ class ImageResult(Value, frozen=True, kw_only=True):
     """For ``checks_login``, whether ``error`` is the registry's rejection. Without an error, the login is valid."""
 
 
-class StoreTask(Value, frozen=True, kw_only=True):
+class StoreTask(Value):
     """A running task of an image store."""
 
     id: TaskId
     node_id: NodeId
 
 
-class StackStore(Value, frozen=True, kw_only=True):
+class StackStore(Value):
     """The service that stores the images of stacks. Users upload to its tasks through exec sessions."""
 
     tasks: tuple[StoreTask, ...] = ()

@@ -12,13 +12,13 @@ from swarmbus.kit.model.status.issues import Issue as Issue
 from swarmbus.kit.model.value import Value
 
 
-class IssuesRequest(Value, frozen=True, kw_only=True):
+class IssuesRequest(Value):
     """List the issues that currently need attention."""
 
     stale: bool = False
 
 
-class IssuesReply(Value, frozen=True, kw_only=True):
+class IssuesReply(Value):
     """The root causes by severity, with nodes first and then the oldest first. Each is followed by its effects."""
 
     issues: tuple[Issue, ...] = field(default=(), name="needs")

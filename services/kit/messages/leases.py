@@ -9,7 +9,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.leases import LeaseReply
 
 
-class ServiceLease(Value, frozen=True, kw_only=True):
+class ServiceLease(Value):
     """The stored state of a service's lease, without its record."""
 
     service_id: ServiceId
@@ -26,7 +26,7 @@ class ServiceLease(Value, frozen=True, kw_only=True):
     lease_number: int = 0
 
 
-class TaskLeaseRequest(Value, frozen=True, kw_only=True):
+class TaskLeaseRequest(Value):
     """A request that a node received on the socket of one of its tasks. It needs no session."""
 
     task_id: TaskId
@@ -35,7 +35,7 @@ class TaskLeaseRequest(Value, frozen=True, kw_only=True):
     release_ticket: str = ""
 
 
-class TaskLeaseReply(Value, frozen=True, kw_only=True):
+class TaskLeaseReply(Value):
     reply: LeaseReply
     release_ticket: str = ""
     """If set, the release takes effect only when the node repeats it with this value.

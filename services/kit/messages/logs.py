@@ -26,7 +26,7 @@ REQUESTS_MAX = 1500
 """The number of a service's earlier requests that one node sends."""
 
 
-class LogSelector(Value, frozen=True, kw_only=True):
+class LogSelector(Value):
     """Selects the logs of all listed services, tasks, and nodes."""
 
     service_ids: tuple[ServiceId, ...] = ()
@@ -43,7 +43,7 @@ class LogSelector(Value, frozen=True, kw_only=True):
     """
 
 
-class LogOptions(Value, frozen=True, kw_only=True):
+class LogOptions(Value):
     """Selects the part of the logs to send."""
 
     streams: tuple[LogStream, ...] = ()
@@ -69,7 +69,7 @@ class LogOptions(Value, frozen=True, kw_only=True):
     """Whether to send the HTTP requests that gateways received for the selected services, instead of task output."""
 
 
-class LogLine(Value, frozen=True, kw_only=True):
+class LogLine(Value):
     """One line, without its newline."""
 
     task_id: TaskId
@@ -86,7 +86,7 @@ class LogLine(Value, frozen=True, kw_only=True):
     """The stack that the service was in. Set only for the lines of removed tasks."""
 
 
-class RemovedLogSearch(Value, frozen=True, kw_only=True):
+class RemovedLogSearch(Value):
     """Selects tasks that the cluster has removed or is removing, among those whose logs a node still has."""
 
     service_ids: tuple[ServiceId, ...] = ()
@@ -102,7 +102,7 @@ class RemovedLogSearch(Value, frozen=True, kw_only=True):
     """Whether ``refs`` and ``everything`` omit the tasks of data stores, whose logs can quote data."""
 
 
-class LogRequest(Value, frozen=True, kw_only=True):
+class LogRequest(Value):
     """The dispatcher's request that an agent send logs."""
 
     subscription_id: SubscriptionId
@@ -112,7 +112,7 @@ class LogRequest(Value, frozen=True, kw_only=True):
     search: RemovedLogSearch | None = None
 
 
-class PublishLogs(Value, frozen=True, kw_only=True):
+class PublishLogs(Value):
     """A batch of lines for one subscription. The agent waits for the reply, which provides backpressure."""
 
     subscription_id: SubscriptionId
@@ -126,14 +126,14 @@ class PublishLogs(Value, frozen=True, kw_only=True):
     """Whether the node stopped reading because ``grep`` exceeded its CPU time limit."""
 
 
-class SubscribeLogs(Value, frozen=True, kw_only=True):
+class SubscribeLogs(Value):
     """A user's request for logs."""
 
     selector: LogSelector
     options: LogOptions = LogOptions()
 
 
-class LogBatch(Value, frozen=True, kw_only=True):
+class LogBatch(Value):
     """Log lines for the user.
 
     ``missing`` lists the nodes that couldn't send their logs. Each node is listed once, either when its failure is

@@ -12,10 +12,9 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TypeVar
 
-from msgspec import Struct
 from msgspec.structs import replace
 
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.value import FrozenStruct, Value
 
 Request = TypeVar("Request", bound=Value)
 Reply = TypeVar("Reply", bound=Value)
@@ -54,7 +53,7 @@ OPEN = frozenset({ANYONE})
 TIMEOUT_S = 10.0
 
 
-class Call[Request: Value, Reply: Value](Struct, frozen=True, kw_only=True):
+class Call[Request: Value, Reply: Value](FrozenStruct):
     """A method that has one request and one reply."""
 
     name: str
@@ -129,7 +128,7 @@ def declare_leader_call[Request: Value, Reply: Value](
     )
 
 
-class Feed[Request: Value, Item: Value](Struct, frozen=True, kw_only=True):
+class Feed[Request: Value, Item: Value](FrozenStruct):
     """One request, followed by a stream of items from the server until either side closes it."""
 
     name: str
@@ -147,7 +146,7 @@ def declare_leader_stream[Request: Value, Item: Value](
     return Feed(name=name, request=request, item=item, owner=Owner.DISPATCHER, roles=roles, leader=True)
 
 
-class Cast[Request: Value](Struct, frozen=True, kw_only=True):
+class Cast[Request: Value](FrozenStruct):
     """A one-way message. It is delivered at most once and in order, and is dropped if the peer's queue is full."""
 
     name: str
@@ -156,11 +155,11 @@ class Cast[Request: Value](Struct, frozen=True, kw_only=True):
     roles: frozenset[str] = INSIDE
 
 
-class Empty(Value, frozen=True, kw_only=True):
+class Empty(Value):
     """A request or reply without any fields."""
 
 
-class Part(Value, frozen=True, kw_only=True):
+class Part(Value):
     """A stream message that can exceed the frame size limit.
 
     Peers that support multipart messages get it in parts (see ``wire.parts``).

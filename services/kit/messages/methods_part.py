@@ -5,11 +5,10 @@ from __future__ import annotations
 from enum import Enum
 from typing import Any, ClassVar
 
-from msgspec import Struct
-
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.messages.method import Call
 from swarmbus.kit.model.security.users import UserRole
+from swarmbus.kit.model.value import FrozenStruct
 
 
 class StackAccess(Enum):
@@ -22,7 +21,7 @@ class StackAccess(Enum):
     """The gateway forwards the request, and the feature's handler must check the stack."""
 
 
-class FeatureMethod(Struct, frozen=True, kw_only=True):
+class FeatureMethod(FrozenStruct):
     """A method and its permissions. By default, no user may call it."""
 
     call: Call[Any, Any]

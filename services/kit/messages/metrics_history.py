@@ -16,7 +16,7 @@ ALL_SERVICES_MAX_S = 300.0
 NAMED_SERVICES_MAX = 100
 
 
-class MetricsPoint(Value, frozen=True, kw_only=True):
+class MetricsPoint(Value):
     """A service's averages over one step. A value of None wasn't measured, which is different from 0."""
 
     at: float
@@ -39,7 +39,7 @@ class MetricsPoint(Value, frozen=True, kw_only=True):
     """The values of the service's metric commands, by name."""
 
 
-class MetricsMark(Value, frozen=True, kw_only=True):
+class MetricsMark(Value):
     """A change to a service that can explain a change in its metrics."""
 
     at: float
@@ -48,7 +48,7 @@ class MetricsMark(Value, frozen=True, kw_only=True):
     text: str = ""
 
 
-class ServiceMetrics(Value, frozen=True, kw_only=True):
+class ServiceMetrics(Value):
     """The history of one service, oldest first."""
 
     service_id: ServiceId
@@ -62,7 +62,7 @@ class ServiceMetrics(Value, frozen=True, kw_only=True):
     """Why the history is missing or incomplete, if the cluster has reached its limit of series."""
 
 
-class MetricsRequest(Value, frozen=True, kw_only=True):
+class MetricsRequest(Value):
     """Request the recent history of services."""
 
     services: tuple[str, ...] = ()
@@ -72,7 +72,7 @@ class MetricsRequest(Value, frozen=True, kw_only=True):
     stale: bool = False
 
 
-class MetricsReply(Value, frozen=True, kw_only=True):
+class MetricsReply(Value):
     """The history of each requested service."""
 
     services: tuple[ServiceMetrics, ...] = ()
@@ -80,7 +80,7 @@ class MetricsReply(Value, frozen=True, kw_only=True):
     """The end of the requested period. It trails the current time by up to 22 seconds, while reports still arrive."""
 
 
-class SeriesCopy(Value, frozen=True, kw_only=True):
+class SeriesCopy(Value):
     """The newest points of one series, packed as in ``dispatcher/core/metrics/series.py``."""
 
     service_id: ServiceId
@@ -93,14 +93,14 @@ class SeriesCopy(Value, frozen=True, kw_only=True):
     marks: bytes = b""
 
 
-class WatchHistory(Value, frozen=True, kw_only=True):
+class WatchHistory(Value):
     """Subscribe another manager to the leader's metrics history."""
 
     since: float = 0.0
     """The ``until`` of the last complete copy, or 0 for the whole history."""
 
 
-class HistoryCopy(Part, frozen=True, kw_only=True):
+class HistoryCopy(Part):
     """The points that the history has gained since the previous copy."""
 
     series: tuple[SeriesCopy, ...] = ()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from swarmbus.kit.model.value import Value
 
 
-class NeededImageList(Value, frozen=True, kw_only=True):
+class NeededImageList(Value):
     """The images of everything that can still start a task, named as nodes pull them."""
 
     current: tuple[str, ...] = ()
@@ -22,7 +22,7 @@ class NeededImageList(Value, frozen=True, kw_only=True):
     """The stacks that have services, whose build caches nodes retain. None if unknown."""
 
 
-class ImageReport(Value, frozen=True, kw_only=True):
+class ImageReport(Value):
     """A node's copies, each named by ``get_store_key``."""
 
     list_id: str = ""
@@ -35,7 +35,7 @@ class ImageReport(Value, frozen=True, kw_only=True):
     """The images that the node has recently failed to copy, or has no space for."""
 
 
-class ImageInstructions(Value, frozen=True, kw_only=True):
+class ImageInstructions(Value):
     """The images that a node must retain, and those that it should copy."""
 
     list_id: str

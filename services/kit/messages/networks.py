@@ -11,26 +11,26 @@ from swarmbus.kit.model.specs import NetworkSpec
 from swarmbus.kit.model.value import Value
 
 
-class NetworkReply(Value, frozen=True, kw_only=True):
+class NetworkReply(Value):
     """One network."""
 
     network: Network
 
 
-class NetworkList(Value, frozen=True, kw_only=True):
+class NetworkList(Value):
     """Networks, sorted by name."""
 
     networks: tuple[Network, ...] = ()
 
 
-class CreateNetworkRequest(Order, frozen=True, kw_only=True):
+class CreateNetworkRequest(Order):
     """Create a network. Repeating a request with the same request ID creates only one."""
 
     spec: NetworkSpec
     request_id: str = ""
 
 
-class RemoveNetworkRequest(Order, frozen=True, kw_only=True):
+class RemoveNetworkRequest(Order):
     """Remove a network. Fails if a service or task uses it. The predefined network is recreated immediately."""
 
     network_id: NetworkId

@@ -17,13 +17,13 @@ RESPONSE_TIMEOUT_S: Final = 240.0
 _CALL_TIMEOUT_S: Final = RESPONSE_TIMEOUT_S + 20.0
 
 
-class NodeStorageRequest(Value, frozen=True, kw_only=True):
+class NodeStorageRequest(Value):
     """Selects a node by its ID, name, or ID prefix."""
 
     ref: str
 
 
-class NodeStorage(Value, frozen=True, kw_only=True):
+class NodeStorage(Value):
     """A node's disk usage by type."""
 
     node_id: NodeId = NodeId("")
@@ -37,14 +37,14 @@ class NodeStorage(Value, frozen=True, kw_only=True):
     """The reasons why the figures are incomplete."""
 
 
-class StorageQuestion(Value, frozen=True, kw_only=True):
+class StorageQuestion(Value):
     """Requests that an agent measure its disks."""
 
     question_id: QuestionId
     prunes: bool = False
 
 
-class StorageResult(Value, frozen=True, kw_only=True):
+class StorageResult(Value):
     """An agent's measurement."""
 
     question_id: QuestionId

@@ -26,7 +26,7 @@ The range isn't used on the Internet, and is large enough that two nodes never s
 """
 
 
-class SubnetPlan(Value, frozen=True, kw_only=True):
+class SubnetPlan(Value):
     """One subnet of a network, with its reserved addresses."""
 
     subnet: str
@@ -36,7 +36,7 @@ class SubnetPlan(Value, frozen=True, kw_only=True):
     """The address of the node's overlay router, which serves DNS."""
 
 
-class OverlayNetwork(Value, frozen=True, kw_only=True):
+class OverlayNetwork(Value):
     """A network, in the form that nodes use."""
 
     id: NetworkId
@@ -77,7 +77,7 @@ def _get_last_host_address(subnet: str) -> str:
     return format_ip_address(whole.version, int(whole.broadcast_address) - 1)
 
 
-class OverlayNode(Value, frozen=True, kw_only=True):
+class OverlayNode(Value):
     """A node that takes part in the overlay.
 
     Either it has tasks on one of the networks, or its gateway connects to remote tasks from an overlay network
@@ -111,7 +111,7 @@ class OverlayNode(Value, frozen=True, kw_only=True):
     is_relay: bool = False
 
 
-class OverlayTask(Value, frozen=True, kw_only=True):
+class OverlayTask(Value):
     """A task on an overlay network. It is listed from when it is assigned to a node until it stops."""
 
     id: TaskId
@@ -138,7 +138,7 @@ def build_service_key(service: ServiceId, network: NetworkId) -> str:
     return f"{service}/{network}"
 
 
-class OverlayService(Value, frozen=True, kw_only=True):
+class OverlayService(Value):
     """A service on one network."""
 
     id: ServiceId
@@ -163,7 +163,7 @@ class OverlayService(Value, frozen=True, kw_only=True):
         return build_service_key(self.id, self.network_id)
 
 
-class WatchOverlays(Value, frozen=True, kw_only=True):
+class WatchOverlays(Value):
     """A node's overlay process requests its table, and reports how other nodes can reach it."""
 
     public_key: bytes
@@ -179,7 +179,7 @@ class WatchOverlays(Value, frozen=True, kw_only=True):
     """Always set, because a 0.5.0 leader checks it."""
 
 
-class OverlayTable(Part, frozen=True, kw_only=True):
+class OverlayTable(Part):
     """A node's overlay table. The first message has the full table, and later ones have changes.
 
     A changed entry is sent in full and replaces the previous one.
@@ -199,7 +199,7 @@ class OverlayTable(Part, frozen=True, kw_only=True):
     """The IDs of removed networks, nodes, and tasks, and the keys of removed services."""
 
 
-class AckOverlays(Value, frozen=True, kw_only=True):
+class AckOverlays(Value):
     """Confirms that this node's kernel has applied the overlay table with this sequence number."""
 
     epoch: int
@@ -209,14 +209,14 @@ WATCH = declare_leader_stream("overlay.watch", WatchOverlays, OverlayTable, NODE
 ACK = declare_node_report("overlay.ack", AckOverlays, Empty)
 
 
-class JoinedNetwork(Value, frozen=True, kw_only=True):
+class JoinedNetwork(Value):
     """A task's attachment to a network."""
 
     network: OverlayNetwork
     addresses: tuple[str, ...]
 
 
-class JoinNetworks(Value, frozen=True, kw_only=True):
+class JoinNetworks(Value):
     """Attach a local task that is about to start to its overlay networks.
 
     After a restart, the agent repeats the request for each running task.
@@ -245,7 +245,7 @@ class JoinNetworks(Value, frozen=True, kw_only=True):
     """
 
 
-class Bridge(Value, frozen=True, kw_only=True):
+class Bridge(Value):
     """The network bridge that a container engine attaches its containers to."""
 
     network_id: NetworkId
@@ -254,7 +254,7 @@ class Bridge(Value, frozen=True, kw_only=True):
     mtu: int
 
 
-class JoinNetworksReply(Value, frozen=True, kw_only=True):
+class JoinNetworksReply(Value):
     """The task's network configuration.
 
     When this reply is sent, the task's networks can reach all tasks that the leader has reported so far.
@@ -267,13 +267,13 @@ class JoinNetworksReply(Value, frozen=True, kw_only=True):
     """The path of the task's network namespace, if one was requested."""
 
 
-class LeaveNetworks(Value, frozen=True, kw_only=True):
+class LeaveNetworks(Value):
     """Detach a task whose containers or processes have been removed."""
 
     task_id: TaskId
 
 
-class OverlayPeer(Value, frozen=True, kw_only=True):
+class OverlayPeer(Value):
     """Another node, as a peer of this node's tunnel."""
 
     addr: str
@@ -284,7 +284,7 @@ class OverlayPeer(Value, frozen=True, kw_only=True):
     """Whether the node is in a site. For a node outside that site, ``addr`` and ``port`` belong to a router."""
 
 
-class OverlayStatus(Value, frozen=True, kw_only=True):
+class OverlayStatus(Value):
     """The status of one node's overlay process."""
 
     epoch: int = -1

@@ -9,31 +9,31 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.value import Value
 
 
-class SetQuotaRequest(Order, frozen=True, kw_only=True):
+class SetQuotaRequest(Order):
     """Create a quota, or replace the one for the same stack name or pattern."""
 
     quota: Quota
 
 
-class RemoveQuotaRequest(Order, frozen=True, kw_only=True):
+class RemoveQuotaRequest(Order):
     """Remove a quota."""
 
     stack: str
 
 
-class ListQuotasRequest(Value, frozen=True, kw_only=True):
+class ListQuotasRequest(Value):
     """List the quotas with their usage."""
 
     stale: bool = False
 
 
-class QuotaList(Value, frozen=True, kw_only=True):
+class QuotaList(Value):
     """Quotas, sorted by stack name or pattern."""
 
     quotas: tuple[QuotaStatus, ...] = ()
 
 
-class PlannedService(Value, frozen=True, kw_only=True):
+class PlannedService(Value):
     """A service that a deployment creates, updates, or removes."""
 
     name: str
@@ -41,7 +41,7 @@ class PlannedService(Value, frozen=True, kw_only=True):
     """None if the service is removed."""
 
 
-class CheckQuotasRequest(Value, frozen=True, kw_only=True):
+class CheckQuotasRequest(Value):
     """Check whether the quotas allow a deployment, without changing anything.
 
     If they don't, the call fails with an error that gives the amounts involved.
@@ -55,7 +55,7 @@ class CheckQuotasRequest(Value, frozen=True, kw_only=True):
     new_networks: int = 0
 
 
-class CheckQuotasReply(Value, frozen=True, kw_only=True):
+class CheckQuotasReply(Value):
     """The quotas allow the deployment."""
 
     first: tuple[str, ...] = ()

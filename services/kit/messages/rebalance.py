@@ -13,7 +13,7 @@ from swarmbus.kit.model.value import Value
 PARALLELISM_MAX = 1000
 
 
-class Move(Value, frozen=True, kw_only=True):
+class Move(Value):
     """One task that should move to another node."""
 
     task_id: TaskId
@@ -28,7 +28,7 @@ class Move(Value, frozen=True, kw_only=True):
     """The replacement task, which takes over once it is running. None if the move is only planned."""
 
 
-class RebalanceRequest(Order, frozen=True, kw_only=True):
+class RebalanceRequest(Order):
     """Determine which tasks should move and, unless ``plan`` is set, start the first moves."""
 
     services: tuple[str, ...] = ()
@@ -41,7 +41,7 @@ class RebalanceRequest(Order, frozen=True, kw_only=True):
     """
 
 
-class RebalanceReply(Value, frozen=True, kw_only=True):
+class RebalanceReply(Value):
     """The moves. If there are none and none are in progress, the nodes are as balanced as possible."""
 
     moves: tuple[Move, ...] = ()

@@ -19,7 +19,7 @@ from swarmbus.kit.model.security.stored_logins import RegistryLogin
 from swarmbus.kit.model.value import Value
 
 
-class CheckLoginRequest(Value, frozen=True, kw_only=True):
+class CheckLoginRequest(Value):
     """Check a login against its registry. The caller must be allowed to store it."""
 
     registry: str
@@ -27,7 +27,7 @@ class CheckLoginRequest(Value, frozen=True, kw_only=True):
     registry_auth: str = ""
 
 
-class LoginRequest(Order, frozen=True, kw_only=True):
+class LoginRequest(Order):
     """Store or replace the login of a stack, or of the cluster if ``stack`` is empty."""
 
     registry: str
@@ -36,27 +36,27 @@ class LoginRequest(Order, frozen=True, kw_only=True):
     """The credentials, in the format of ``ContainerSpec.registry_auth``."""
 
 
-class LoginCheck(Value, frozen=True, kw_only=True):
+class LoginCheck(Value):
     """The result of checking a login that its registry didn't reject."""
 
     problem: str = ""
     """The reason that the login couldn't be checked. Empty if the registry accepted it."""
 
 
-class LogoutRequest(Order, frozen=True, kw_only=True):
+class LogoutRequest(Order):
     """Remove the login of a stack, or of the cluster if ``stack`` is empty."""
 
     registry: str
     stack: str = ""
 
 
-class ListLoginsRequest(Value, frozen=True, kw_only=True):
+class ListLoginsRequest(Value):
     """List the stored registry logins."""
 
     stale: bool = False
 
 
-class LoginList(Value, frozen=True, kw_only=True):
+class LoginList(Value):
     """Registry logins, sorted by registry and stack."""
 
     logins: tuple[RegistryLogin, ...] = ()

@@ -18,7 +18,7 @@ PACKED_PLAN_BYTES_MAX: Final = 768 << 10
 ROTATIONS_FIELD: Final = "StartReleaseRequest.plan.rotations"
 
 
-class StartReleaseRequest(Order, frozen=True, kw_only=True):
+class StartReleaseRequest(Order):
     """Record a release, which the leader then runs with the caller's permissions.
 
     The call fails with Unimplemented if the client must run the release itself, as in safe mode.
@@ -30,7 +30,7 @@ class StartReleaseRequest(Order, frozen=True, kw_only=True):
     """Set by every client but that of 0.5.0, which plans as if an application had no record."""
 
 
-class ReportRejectionRequest(Order, frozen=True, kw_only=True):
+class ReportRejectionRequest(Order):
     """Record that a deployment was rejected or superseded, so that the next rollback undoes no other deployment."""
 
     stack: str
@@ -38,14 +38,14 @@ class ReportRejectionRequest(Order, frozen=True, kw_only=True):
     """Whether to remove one such record instead, because a rollback has reacted to it."""
 
 
-class ReleaseRequest(Value, frozen=True, kw_only=True):
+class ReleaseRequest(Value):
     """Get one release of a stack."""
 
     stack: str
     number: int
 
 
-class ReleaseReply(Value, frozen=True, kw_only=True):
+class ReleaseReply(Value):
     release: Release
     plan: ReleasePlan | None = None
     """The plan. It has the stack file only if the caller may deploy all of its services, and never a registry login."""
@@ -55,18 +55,18 @@ class ReleaseReply(Value, frozen=True, kw_only=True):
     """If the caller is an admin, the operator who supplied the file. Nothing proves that the file matches the specs."""
 
 
-class ListReleasesRequest(Value, frozen=True, kw_only=True):
+class ListReleasesRequest(Value):
     """List the retained releases of a stack, oldest first."""
 
     stack: str
     stale: bool = False
 
 
-class ReleaseList(Value, frozen=True, kw_only=True):
+class ReleaseList(Value):
     releases: tuple[Release, ...] = ()
 
 
-class FollowReleaseRequest(Value, frozen=True, kw_only=True):
+class FollowReleaseRequest(Value):
     """Wait briefly for the events of the caller's own release that follow ``cursor``, from the previous reply."""
 
     stack: str
@@ -74,7 +74,7 @@ class FollowReleaseRequest(Value, frozen=True, kw_only=True):
     cursor: str = ""
 
 
-class ReleaseEvent(Value, frozen=True, kw_only=True):
+class ReleaseEvent(Value):
     """One line of a release's progress. Events are for display, and are lost when the leader changes."""
 
     note: str = ""
@@ -88,38 +88,38 @@ class ReleaseEvent(Value, frozen=True, kw_only=True):
     """Whether all steps have been applied, so that the following events describe the verification."""
 
 
-class ReleaseProgress(Value, frozen=True, kw_only=True):
+class ReleaseProgress(Value):
     cursor: str = ""
     events: tuple[ReleaseEvent, ...] = ()
     status: ReleaseStatus | None = None
     """The stored status, or None if more events precede it."""
 
 
-class SaveBuildRequest(Order, frozen=True, kw_only=True):
+class SaveBuildRequest(Order):
     """Store the record of a failed build, or of an image in one of the stack's releases."""
 
     stack: str
     record: BuildRecord
 
 
-class ListBuildsRequest(Value, frozen=True, kw_only=True):
+class ListBuildsRequest(Value):
     """List the build records of a stack's images, oldest first. An empty digest selects the failed build."""
 
     stack: str
     digests: tuple[str, ...] = ()
 
 
-class BuildList(Value, frozen=True, kw_only=True):
+class BuildList(Value):
     records: tuple[BuildRecord, ...] = ()
 
 
-class SaveStatusRequest(JobRequest, frozen=True, kw_only=True):
+class SaveStatusRequest(JobRequest):
     """Store the status of the release that a job runs."""
 
     status: ReleaseStatus
 
 
-class ServiceNames(JobRequest, frozen=True, kw_only=True):
+class ServiceNames(JobRequest):
     """Services of the release that a job runs. A request has those that the job already knows."""
 
     names: tuple[str, ...] = ()

@@ -36,7 +36,7 @@ FAKE_CONTAINER_PREFIX = "fake-"
 """The prefix of the container ID that agents of all releases report for a simulated task, whose ports aren't real."""
 
 
-class Backend(Value, frozen=True, kw_only=True):
+class Backend(Value):
     """One task that can accept connections."""
 
     task_id: TaskId
@@ -82,7 +82,7 @@ class Backend(Value, frozen=True, kw_only=True):
     """Whether the task gets clients only when the other tasks fail, in a large cluster. ``draining`` is also set."""
 
 
-class Route(Value, frozen=True, kw_only=True):
+class Route(Value):
     """One published port. A route without backends accepts connections and closes them immediately."""
 
     service_id: ServiceId
@@ -159,14 +159,14 @@ class Route(Value, frozen=True, kw_only=True):
         return f"{own}/{self.redirect_port}" if self.redirect_port else own
 
 
-class MoreBackends(Value, frozen=True, kw_only=True):
+class MoreBackends(Value):
     """Additional backends for a route in the same table, if the route is too large to send in one part."""
 
     key: str
     backends: tuple[Backend, ...]
 
 
-class WatchRoutes(Value, frozen=True, kw_only=True):
+class WatchRoutes(Value):
     """A gateway's request for the route table."""
 
     mesh_port: int = 0
@@ -183,7 +183,7 @@ class WatchRoutes(Value, frozen=True, kw_only=True):
     """The previous leader's last ``TrafficReportReply.is_busy``."""
 
 
-class RouteTable(Part, frozen=True, kw_only=True):
+class RouteTable(Part):
     """The route table. The first message has the full table, and later ones have changes with consecutive epochs.
 
     A changed route is sent in full and replaces the previous one.
@@ -228,7 +228,7 @@ def unpack_backends(table: RouteTable) -> RouteTable:
     return replace(table, routes=routes, packed_backends=())
 
 
-class PortProblem(Value, frozen=True, kw_only=True):
+class PortProblem(Value):
     """A problem that a gateway has with a published port."""
 
     port: str = ""
@@ -243,7 +243,7 @@ class PortProblem(Value, frozen=True, kw_only=True):
     """Whether a task refused a recent client's connection, and still refuses the gateway's probes."""
 
 
-class AckRoutes(Value, frozen=True, kw_only=True):
+class AckRoutes(Value):
     """Confirms that this gateway has applied a route table. It is sent again whenever any field changes."""
 
     epoch: int
@@ -254,7 +254,7 @@ class AckRoutes(Value, frozen=True, kw_only=True):
     """All current problems, up to ``PROBLEMS_MAX``."""
 
 
-class TrafficReport(Value, frozen=True, kw_only=True):
+class TrafficReport(Value):
     """A gateway's traffic since its previous report. The leader keeps it in memory and never stores it."""
 
     duration_s: float = 0.0
@@ -274,7 +274,7 @@ class TrafficReport(Value, frozen=True, kw_only=True):
     """The tasks to which the gateway has an open connection, up to ``ROWS_MAX``. Scaling in removes them last."""
 
 
-class TrafficReportReply(Value, frozen=True, kw_only=True):
+class TrafficReportReply(Value):
     """The leader's instructions for the next traffic report."""
 
     interval_s: float = REPORT_INTERVAL_S
@@ -283,7 +283,7 @@ class TrafficReportReply(Value, frozen=True, kw_only=True):
     """Whether the gateway is one of the busiest, which receive every backend even in a large cluster."""
 
 
-class WakeServices(Value, frozen=True, kw_only=True):
+class WakeServices(Value):
     """Reports that clients are waiting for services that are scaled to zero. It is repeated while they wait."""
 
     service_ids: tuple[ServiceId, ...] = ()
@@ -305,14 +305,14 @@ WATCH = declare_leader_stream("routes.watch", WatchRoutes, RouteTable, NODES)
 ACK = declare_node_report("routes.ack", AckRoutes, Empty)
 
 
-class LatencyCounts(Value, frozen=True, kw_only=True):
+class LatencyCounts(Value):
     """A latency histogram: the sum, a count for each bucket in ``latency_bounds_s``, and a count for longer durations."""
 
     sum_s: float = 0.0
     counts: tuple[int, ...] = ()
 
 
-class TaskTraffic(Value, frozen=True, kw_only=True):
+class TaskTraffic(Value):
     """One gateway's traffic to and from one task on one port."""
 
     task_id: str
@@ -332,7 +332,7 @@ class TaskTraffic(Value, frozen=True, kw_only=True):
     """The time from the end of a request to the start of its response, on HTTP ports."""
 
 
-class IngressStatus(Value, frozen=True, kw_only=True):
+class IngressStatus(Value):
     """The status of one gateway's data plane."""
 
     epoch: int

@@ -11,7 +11,7 @@ from swarmbus.kit.model.stored_operations import StoredError
 from swarmbus.kit.model.value import Value
 
 
-class RunnerJob(Value, frozen=True, kw_only=True):
+class RunnerJob(Value):
     id: str
     key: str
     """Identifies the work. Jobs with the same key never overlap."""
@@ -22,7 +22,7 @@ class RunnerJob(Value, frozen=True, kw_only=True):
     """The public key of the user whose permissions apply. Empty for those of the control socket."""
 
 
-class RunnerOrder(Value, frozen=True, kw_only=True):
+class RunnerOrder(Value):
     """The jobs to cancel, or the job to start. When the stream ends, the runner cancels all jobs."""
 
     canceled: tuple[str, ...] = ()
@@ -31,20 +31,20 @@ class RunnerOrder(Value, frozen=True, kw_only=True):
     """The cluster's time minus the host's monotonic time."""
 
 
-class JobRequest(Value, frozen=True, kw_only=True):
+class JobRequest(Value):
     """A request of a running job."""
 
     job_id: str = ""
 
 
-class JobOutput(JobRequest, frozen=True, kw_only=True):
+class JobOutput(JobRequest):
     """An event or the result of a job. Its function defines the type of ``value``."""
 
     value: bytes = b""
     error: StoredError | None = None
 
 
-class OperationAttempt(Value, frozen=True, kw_only=True):
+class OperationAttempt(Value):
     """The result of a job that runs or undoes a stored operation."""
 
     result: bytes = b""
@@ -53,14 +53,14 @@ class OperationAttempt(Value, frozen=True, kw_only=True):
     is_abandoned: bool = False
 
 
-class OperationEvent(Value, frozen=True, kw_only=True):
+class OperationEvent(Value):
     """A line of an operation's output, or a warning to store with the operation."""
 
     text: str
     is_warning: bool = False
 
 
-class SaveStepRequest(JobRequest, frozen=True, kw_only=True):
+class SaveStepRequest(JobRequest):
     """Store the checkpoint of an operation."""
 
     step: str

@@ -14,26 +14,26 @@ from swarmbus.kit.model.specs import ConfigSpec, SecretSpec
 from swarmbus.kit.model.value import Value
 
 
-class SecretReply(Value, frozen=True, kw_only=True):
+class SecretReply(Value):
     """One secret, without its data."""
 
     secret: Secret
 
 
-class SecretList(Value, frozen=True, kw_only=True):
+class SecretList(Value):
     """Secrets without their data, sorted by name. Older versions of a secret come after the newer ones."""
 
     secrets: tuple[Secret, ...] = ()
 
 
-class CreateSecretRequest(Order, frozen=True, kw_only=True):
+class CreateSecretRequest(Order):
     """Create a secret. Repeating a request with the same request ID creates only one."""
 
     spec: SecretSpec
     request_id: str = ""
 
 
-class UpdateSecretRequest(Order, frozen=True, kw_only=True):
+class UpdateSecretRequest(Order):
     """Update a secret's labels. All other fields are immutable."""
 
     secret_id: SecretId
@@ -41,13 +41,13 @@ class UpdateSecretRequest(Order, frozen=True, kw_only=True):
     spec: SecretSpec
 
 
-class RemoveSecretRequest(Order, frozen=True, kw_only=True):
+class RemoveSecretRequest(Order):
     """Remove a secret and all of its versions. Fails if a service uses any of them."""
 
     secret_id: SecretId
 
 
-class RotateSecretRequest(Order, frozen=True, kw_only=True):
+class RotateSecretRequest(Order):
     """Create a new version with this data, and update the services that use it.
 
     A service whose update fails is rolled back.
@@ -58,26 +58,26 @@ class RotateSecretRequest(Order, frozen=True, kw_only=True):
     request_id: str = ""
 
 
-class ConfigReply(Value, frozen=True, kw_only=True):
+class ConfigReply(Value):
     """One config with its data."""
 
     config: Config
 
 
-class ConfigList(Value, frozen=True, kw_only=True):
+class ConfigList(Value):
     """Configs, sorted by name. Older versions of a config come after the newer ones."""
 
     configs: tuple[Config, ...] = ()
 
 
-class CreateConfigRequest(Order, frozen=True, kw_only=True):
+class CreateConfigRequest(Order):
     """Create a config. Repeating a request with the same request ID creates only one."""
 
     spec: ConfigSpec
     request_id: str = ""
 
 
-class UpdateConfigRequest(Order, frozen=True, kw_only=True):
+class UpdateConfigRequest(Order):
     """Update a config's labels. All other fields are immutable."""
 
     config_id: ConfigId
@@ -85,13 +85,13 @@ class UpdateConfigRequest(Order, frozen=True, kw_only=True):
     spec: ConfigSpec
 
 
-class RemoveConfigRequest(Order, frozen=True, kw_only=True):
+class RemoveConfigRequest(Order):
     """Remove a config and all of its versions. Fails if a service uses any of them."""
 
     config_id: ConfigId
 
 
-class RotateConfigRequest(Order, frozen=True, kw_only=True):
+class RotateConfigRequest(Order):
     """Create a new version with this data, and update the services that use it.
 
     A service whose update fails is rolled back.
@@ -104,7 +104,7 @@ class RotateConfigRequest(Order, frozen=True, kw_only=True):
     """The names of the services that keep their version."""
 
 
-class Rotation(Value, frozen=True, kw_only=True):
+class Rotation(Value):
     """A rotation that has started, with the new version and the services that are being updated."""
 
     secret: Secret | None = None

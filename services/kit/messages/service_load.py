@@ -26,7 +26,7 @@ Count = Annotated[int, Meta(ge=0, le=1 << 32)]
 Amount = Annotated[float, Meta(ge=0, le=1 << 53)]
 
 
-class ResponseCounts(Value, frozen=True, kw_only=True, array_like=True):
+class ResponseCounts(Value, array_like=True):
     """The outcomes of requests, or of connections on a TCP port."""
 
     total: Count = 0
@@ -40,7 +40,7 @@ class ResponseCounts(Value, frozen=True, kw_only=True, array_like=True):
     """The number of 4xx statuses and client timeouts, only in ``CanaryCounts``."""
 
 
-class CanaryCounts(Value, frozen=True, kw_only=True, array_like=True):
+class CanaryCounts(Value, array_like=True):
     """The attempts that a gateway sent to each version, including failed attempts that it then retried.
 
     Requests that chose their version with a header aren't counted.
@@ -54,7 +54,7 @@ class CanaryCounts(Value, frozen=True, kw_only=True, array_like=True):
     canary: ResponseCounts
 
 
-class ServiceTraffic(Value, frozen=True, kw_only=True, array_like=True):
+class ServiceTraffic(Value, array_like=True):
     """A service's traffic on all of its ports, at the gateway that the clients connected to, during one report.
 
     A WebSocket or a connection to a TCP port counts as one request. ``no-wake`` paths aren't counted.
@@ -71,7 +71,7 @@ class ServiceTraffic(Value, frozen=True, kw_only=True, array_like=True):
     """Set during a canary release."""
 
 
-class ServiceUsage(Value, frozen=True, kw_only=True, array_like=True):
+class ServiceUsage(Value, array_like=True):
     """The total resource usage of a service's running tasks on one node, since the previous heartbeat."""
 
     service_id: ServiceId
@@ -85,7 +85,7 @@ class ServiceUsage(Value, frozen=True, kw_only=True, array_like=True):
     """The part of ``cpu_cores`` that young tasks used."""
 
 
-class MetricCommand(Value, frozen=True, kw_only=True):
+class MetricCommand(Value):
     """A command that a node runs periodically in one of its tasks. The command prints a number."""
 
     task_id: TaskId
@@ -93,7 +93,7 @@ class MetricCommand(Value, frozen=True, kw_only=True):
     command: str
 
 
-class MetricValue(Value, frozen=True, kw_only=True):
+class MetricValue(Value):
     """The latest result of a ``MetricCommand``."""
 
     task_id: TaskId

@@ -27,7 +27,7 @@ from swarmbus.kit.model.storage.volumes import AccessMode, VolumeSecret
 from swarmbus.kit.model.value import Value
 
 
-class SessionRequest(Value, frozen=True, kw_only=True):
+class SessionRequest(Value):
     """Register this node."""
 
     description: objects.NodeDescription
@@ -49,7 +49,7 @@ class SessionRequest(Value, frozen=True, kw_only=True):
     """The connection's source address before any NAT, if the agent knows it."""
 
 
-class UpdateDescription(Value, frozen=True, kw_only=True):
+class UpdateDescription(Value):
     """Replaces the node's description within its session. The call returns once the description is stored."""
 
     session_id: SessionId
@@ -58,7 +58,7 @@ class UpdateDescription(Value, frozen=True, kw_only=True):
     """Increases with each description that an agent sends, so that the leader can ignore a delayed request."""
 
 
-class VolumePin(Value, frozen=True, kw_only=True):
+class VolumePin(Value):
     """Reports to a node whether its copy of a volume is the pinned one.
 
     The node stores this fact, because a cluster that is restored from an older backup doesn't have it.
@@ -69,7 +69,7 @@ class VolumePin(Value, frozen=True, kw_only=True):
     """Whether another node has the pinned copy."""
 
 
-class SessionMessage(Value, frozen=True, kw_only=True):
+class SessionMessage(Value):
     """An update for the agent. The first message has the full state, and later ones have only the changes."""
 
     session_id: SessionId
@@ -93,7 +93,7 @@ class SessionMessage(Value, frozen=True, kw_only=True):
     """See ``RaftStatus.get_lineage_for``. Every message has the current value."""
 
 
-class Heartbeat(Value, frozen=True, kw_only=True):
+class Heartbeat(Value):
     """A node's periodic liveness signal."""
 
     session_id: SessionId
@@ -114,7 +114,7 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     """The node's current results, or None if this heartbeat doesn't report them."""
 
 
-class HeartbeatReply(Value, frozen=True, kw_only=True):
+class HeartbeatReply(Value):
     """The reply to a heartbeat, with the time until the next one is due."""
 
     period_s: float
@@ -123,7 +123,7 @@ class HeartbeatReply(Value, frozen=True, kw_only=True):
     images: ImageInstructions | None = None
 
 
-class AwayNotice(Value, frozen=True, kw_only=True):
+class AwayNotice(Value):
     """Notifies the leader that the node is stopping.
 
     The call returns once the gateways have stopped sending this node's tasks any clients that other tasks could serve.
@@ -149,7 +149,7 @@ class PortAccess(StrEnum):
     """Service discovery sends other hosts to it."""
 
 
-class AssignedTask(Value, frozen=True, kw_only=True):
+class AssignedTask(Value):
     """A task that is assigned to this node. The spec of each version is sent only once."""
 
     task: objects.Task
@@ -186,7 +186,7 @@ class AssignedTask(Value, frozen=True, kw_only=True):
     """In a rehearsal, the only addresses of other hosts that the task may connect to."""
 
 
-class AssignedVolume(Value, frozen=True, kw_only=True):
+class AssignedVolume(Value):
     """A cluster volume that this node may use, with the information that its driver needs."""
 
     id: VolumeId
@@ -201,13 +201,13 @@ class AssignedVolume(Value, frozen=True, kw_only=True):
     """The data of these secrets is sent with the assignment's other secrets."""
 
 
-class AssignmentsRequest(Value, frozen=True, kw_only=True):
+class AssignmentsRequest(Value):
     """Request this node's assignments."""
 
     session_id: SessionId
 
 
-class Assignments(Value, frozen=True, kw_only=True):
+class Assignments(Value):
     """A node's assignments. The first message has the full set, and later ones have changes.
 
     ``applies_to`` identifies the previous message. If it doesn't match, a message was missed, and the agent must reopen
@@ -237,28 +237,28 @@ class Assignments(Value, frozen=True, kw_only=True):
     removed_networks: tuple[str, ...] = ()
 
 
-class StatusUpdate(Value, frozen=True, kw_only=True):
+class StatusUpdate(Value):
     """The newest status of one task."""
 
     task_id: TaskId
     status: objects.TaskStatus
 
 
-class UpdateTaskStatus(Value, frozen=True, kw_only=True):
+class UpdateTaskStatus(Value):
     """A batch of statuses. The call returns when they are stored."""
 
     session_id: SessionId
     updates: tuple[StatusUpdate, ...]
 
 
-class UpdateVolumes(Value, frozen=True, kw_only=True):
+class UpdateVolumes(Value):
     """Volumes that the node has unpublished. The call returns when this is stored."""
 
     session_id: SessionId
     unpublished: tuple[VolumeId, ...]
 
 
-class ReportVolumes(Value, frozen=True, kw_only=True):
+class ReportVolumes(Value):
     """All of the node's local volumes. It is sent on registration and after every change."""
 
     session_id: SessionId

@@ -11,45 +11,45 @@ from swarmbus.kit.model.security.sign_ins import LoginLink, UserSession
 from swarmbus.kit.model.value import Value
 
 
-class CreateLinkRequest(Order, frozen=True, kw_only=True):
+class CreateLinkRequest(Order):
     """Create a sign-in link for a user, or for the caller if ``user`` is empty."""
 
     user: str = ""
 
 
-class RedeemLinkRequest(Order, frozen=True, kw_only=True):
+class RedeemLinkRequest(Order):
     """Use up a link's code, and start a session."""
 
     code: str
     description: str = ""
 
 
-class SessionToken(Value, frozen=True, kw_only=True):
+class SessionToken(Value):
     """The only copy of a new session's bearer token."""
 
     token: str
 
 
-class ListSessionsRequest(Value, frozen=True, kw_only=True):
+class ListSessionsRequest(Value):
     """List a user's sessions. If ``user`` is empty, list every visible session."""
 
     user: str = ""
 
 
-class SessionList(Value, frozen=True, kw_only=True):
+class SessionList(Value):
     """Sessions, sorted by user and age."""
 
     sessions: tuple[UserSession, ...] = ()
 
 
-class RevokeSessionsRequest(Order, frozen=True, kw_only=True):
+class RevokeSessionsRequest(Order):
     """End a session and those derived from it, or with ``user``, all of a user's sessions and links."""
 
     session_id: str = ""
     user: str = ""
 
 
-class SessionUse(Order, frozen=True, kw_only=True):
+class SessionUse(Order):
     """A gateway's report that a session is active."""
 
     session_id: str

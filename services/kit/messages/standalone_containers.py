@@ -14,7 +14,7 @@ ADMIT_TIMEOUT_S = 40.0
 """The timeout for ``ADMIT``. It is long enough for the node to start its overlay process, which starts on first use."""
 
 
-class AttachContainer(Value, frozen=True, kw_only=True):
+class AttachContainer(Value):
     """Attach a container that is about to be created on this node to networks. Each network must be attachable."""
 
     networks: tuple[NetworkAttachmentConfig, ...]
@@ -30,7 +30,7 @@ class AttachContainer(Value, frozen=True, kw_only=True):
     dns_options: tuple[str, ...] = ()
 
 
-class ContainerAttachment(Value, frozen=True, kw_only=True):
+class ContainerAttachment(Value):
     """A standalone container's attachment to one network."""
 
     network_id: NetworkId
@@ -40,7 +40,7 @@ class ContainerAttachment(Value, frozen=True, kw_only=True):
     """The network's DNS server, or empty if the engine provides DNS."""
 
 
-class AttachContainerReply(Value, frozen=True, kw_only=True):
+class AttachContainerReply(Value):
     """Confirms that the networks exist in the node's container engine.
 
     The container's addresses are reserved until the container is removed.
@@ -53,7 +53,7 @@ class AttachContainerReply(Value, frozen=True, kw_only=True):
     """Warnings to show to the user."""
 
 
-class DetachContainer(Value, frozen=True, kw_only=True):
+class DetachContainer(Value):
     """Detach a standalone container on this node. This succeeds if it is already detached."""
 
     task_id: TaskId

@@ -20,7 +20,7 @@ from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.transaction import NO_ORIGIN, Origin, StoredObjectChange, Transaction, TxResult
 
 
-class Propose(Value, frozen=True, kw_only=True):
+class Propose(Value):
     """Apply transactions to the store, each independently of the others.
 
     A transaction that is resent with the same client ID and sequence number is applied only once.
@@ -29,7 +29,7 @@ class Propose(Value, frozen=True, kw_only=True):
     transactions: tuple[Transaction, ...]
 
 
-class Outcome(Value, frozen=True, kw_only=True):
+class Outcome(Value):
     """The result of one transaction, or the error that it would have raised if sent alone."""
 
     result: TxResult | None = None
@@ -38,13 +38,13 @@ class Outcome(Value, frozen=True, kw_only=True):
     details: Details = NO_DETAILS
 
 
-class ProposeReply(Value, frozen=True, kw_only=True):
+class ProposeReply(Value):
     """The outcomes, in the order of the transactions."""
 
     outcomes: tuple[Outcome, ...]
 
 
-class WatchRequest(Value, frozen=True, kw_only=True):
+class WatchRequest(Value):
     """Watch the changes after ``version``. Version 0 requests the full state first."""
 
     version: int = 0
@@ -52,7 +52,7 @@ class WatchRequest(Value, frozen=True, kw_only=True):
     """The tables to watch. If empty, all tables are watched."""
 
 
-class WatchItem(Part, frozen=True, kw_only=True):
+class WatchItem(Part):
     """One item of a watch. Items arrive in order and without gaps.
 
     ``reset`` starts a full copy of the state. The receiver must discard its current state, and then apply the
@@ -72,7 +72,7 @@ class WatchItem(Part, frozen=True, kw_only=True):
     """The author of the transaction. Empty for items that are part of a full copy of the state."""
 
 
-class AuditRequest(Value, frozen=True, kw_only=True):
+class AuditRequest(Value):
     """Request the audit log's transactions after version ``after`` and up to ``until``, if they are still retained."""
 
     after: int = 0
@@ -85,7 +85,7 @@ class AuditRequest(Value, frozen=True, kw_only=True):
     newest_first: bool = False
 
 
-class AuditItem(Value, frozen=True, kw_only=True):
+class AuditItem(Value):
     """One item of the audit log stream.
 
     The first item gives the store version after which the log is complete. Each later item contains a block of
@@ -96,7 +96,7 @@ class AuditItem(Value, frozen=True, kw_only=True):
     block: AuditBlock | None = None
 
 
-class Member(Value, frozen=True, kw_only=True):
+class Member(Value):
     """A manager in the Raft configuration."""
 
     node_id: NodeId
@@ -126,7 +126,7 @@ class Member(Value, frozen=True, kw_only=True):
         return range(max(1, raft - RAFT_OFFSET), raft + 1)
 
 
-class RaftStatus(Value, frozen=True, kw_only=True):
+class RaftStatus(Value):
     """The state of the Raft cluster, as seen by one member."""
 
     node_id: NodeId
@@ -168,17 +168,17 @@ class RaftStatus(Value, frozen=True, kw_only=True):
         return self.lineage if node_id in self.demoted_managers else None
 
 
-class Barrier(Value, frozen=True, kw_only=True):
+class Barrier(Value):
     """Confirm leadership, and wait until all entries that are already committed have been applied (Raft's ReadIndex)."""
 
 
-class BarrierReply(Value, frozen=True, kw_only=True):
+class BarrierReply(Value):
     """A store version. A read at or after this version is linearizable."""
 
     version: int
 
 
-class Remembers(Value, frozen=True, kw_only=True):
+class Remembers(Value):
     """Check whether the store still has a record of every client that wrote in the last ``within_s`` seconds.
 
     If so, a client that has no record didn't write during that time.
@@ -187,7 +187,7 @@ class Remembers(Value, frozen=True, kw_only=True):
     within_s: float
 
 
-class RemembersReply(Value, frozen=True, kw_only=True):
+class RemembersReply(Value):
     """``everybody`` is False if the record of a client that wrote in the requested period may have been evicted."""
 
     everybody: bool = False
@@ -209,7 +209,7 @@ changes.
 """
 
 
-class JoinRequest(Value, frozen=True, kw_only=True):
+class JoinRequest(Value):
     """Request to join Raft as a new manager. The node ID is that of the authenticated caller."""
 
     raft_addr: str
@@ -226,7 +226,7 @@ class JoinRequest(Value, frozen=True, kw_only=True):
     """Whether the member has stale Raft state, and must therefore start with an empty log."""
 
 
-class JoinReply(Value, frozen=True, kw_only=True):
+class JoinReply(Value):
     """The members to connect to."""
 
     members: tuple[Member, ...]
@@ -237,13 +237,13 @@ class JoinReply(Value, frozen=True, kw_only=True):
     """
 
 
-class LeaveRequest(Value, frozen=True, kw_only=True):
+class LeaveRequest(Value):
     """Remove a member. The request is rejected if the cluster would lose its quorum."""
 
     node_id: NodeId
 
 
-class TransferRequest(Value, frozen=True, kw_only=True):
+class TransferRequest(Value):
     """Transfer leadership to another member. If ``to`` is empty, the most up-to-date member is chosen."""
 
     to: NodeId | None = None

@@ -8,7 +8,7 @@ from swarmbus.kit.model.stored_operations import OperationOutcome, OperationScop
 from swarmbus.kit.model.value import Value
 
 
-class StartOperationRequest(Order, frozen=True, kw_only=True):
+class StartOperationRequest(Order):
     """Store an operation, which the leader then runs with the caller's permissions.
 
     If the caller's identical request is active, the reply has that operation. The call fails with Unimplemented if a
@@ -20,18 +20,18 @@ class StartOperationRequest(Order, frozen=True, kw_only=True):
     request_id: str = ""
 
 
-class OperationReply(Value, frozen=True, kw_only=True):
+class OperationReply(Value):
     operation: StoredOperation
 
 
-class FollowOperationRequest(Value, frozen=True, kw_only=True):
+class FollowOperationRequest(Value):
     """Wait briefly for the output of the caller's own operation that follows ``cursor``, from the previous reply."""
 
     ref: str
     cursor: str = ""
 
 
-class OperationProgress(Value, frozen=True, kw_only=True):
+class OperationProgress(Value):
     operation: StoredOperation
     cursor: str = ""
     lines: tuple[str, ...] = ()
@@ -40,17 +40,17 @@ class OperationProgress(Value, frozen=True, kw_only=True):
     """The stored outcome so far, or None if more lines precede it."""
 
 
-class ListOperationsRequest(Value, frozen=True, kw_only=True):
+class ListOperationsRequest(Value):
     """List the retained operations of the caller's stacks, oldest first."""
 
     stale: bool = False
 
 
-class OperationList(Value, frozen=True, kw_only=True):
+class OperationList(Value):
     operations: tuple[StoredOperation, ...] = ()
 
 
-class CancelOperationRequest(Order, frozen=True, kw_only=True):
+class CancelOperationRequest(Order):
     """Undo the caller's own operation, or dismiss its failure. An admin can cancel any operation."""
 
     ref: str
@@ -58,7 +58,7 @@ class CancelOperationRequest(Order, frozen=True, kw_only=True):
     """Whether to stop the operation without undoing it."""
 
 
-class ReportOperationRequest(Order, frozen=True, kw_only=True):
+class ReportOperationRequest(Order):
     """Record the progress of an operation that the caller runs itself. It replaces the last one with these subjects."""
 
     kind: str

@@ -18,14 +18,14 @@ from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.value import Value
 
 
-class Attach(Value, frozen=True, kw_only=True):
+class Attach(Value):
     """Identifies the child process that connects."""
 
     process: str
     pid: int
 
 
-class BootstrapOptions(Value, frozen=True, kw_only=True):
+class BootstrapOptions(Value):
     """The user's settings for the cluster that a first node bootstraps."""
 
     spec: ClusterSpec = ClusterSpec()
@@ -33,7 +33,7 @@ class BootstrapOptions(Value, frozen=True, kw_only=True):
     """The initial unlock key, or empty if autolock is disabled."""
 
 
-class Facts(Value, frozen=True, kw_only=True):
+class Facts(Value):
     """The supervisor's information about the node.
 
     The private key and ``identity_serial`` aren't sent to a feature's process, or to a ca process before the cluster
@@ -65,20 +65,20 @@ class Facts(Value, frozen=True, kw_only=True):
     """The node's processes that have failed permanently or keep crashing. Only the agent receives them."""
 
 
-class Order(Value, frozen=True, kw_only=True):
+class Order(Value):
     """One command from the supervisor to a child: updated information about the node, or a request to stop."""
 
     facts: Facts | None = None
     drain: bool = False
 
 
-class ReadyReport(Value, frozen=True, kw_only=True):
+class ReadyReport(Value):
     """Reports that a child is serving. For the agent, this means that its first session is registered."""
 
     process: str
 
 
-class ManagersReport(Value, frozen=True, kw_only=True):
+class ManagersReport(Value):
     """Reports a new list of managers, which the supervisor saves in state.json.
 
     The agent sends it when its session provides a new list. The raft process sends it when the other managers stop
@@ -88,7 +88,7 @@ class ManagersReport(Value, frozen=True, kw_only=True):
     managers: tuple[ManagerPeer, ...]
 
 
-class NodeReport(Value, frozen=True, kw_only=True):
+class NodeReport(Value):
     """Information about this node that the agent or the dispatcher received from the cluster."""
 
     role: Role | None = None
@@ -112,19 +112,19 @@ class NodeReport(Value, frozen=True, kw_only=True):
     """Whether this manager leads and has work for the runner process; None means no change."""
 
 
-class StartProcessRequest(Value, frozen=True, kw_only=True):
+class StartProcessRequest(Value):
     """Request that the supervisor start an optional process."""
 
     process: str
 
 
-class UnlockRequest(Value, frozen=True, kw_only=True):
+class UnlockRequest(Value):
     """Unlock a locked manager with the user's key."""
 
     unlock_key: str
 
 
-class LockReport(Value, frozen=True, kw_only=True):
+class LockReport(Value):
     """Reports that the Raft store is about to be encrypted with this unlock key.
 
     An empty key means that autolock is being disabled.
@@ -135,7 +135,7 @@ class LockReport(Value, frozen=True, kw_only=True):
     """Whether the store is now encrypted with this key, so that the previous key is obsolete."""
 
 
-class ProcessStatus(Value, frozen=True, kw_only=True):
+class ProcessStatus(Value):
     """The status of one child process."""
 
     process: str
@@ -146,7 +146,7 @@ class ProcessStatus(Value, frozen=True, kw_only=True):
     since: float
 
 
-class MetricSample(Value, frozen=True, kw_only=True):
+class MetricSample(Value):
     """One sample of a metric."""
 
     value: float
@@ -158,7 +158,7 @@ class MetricSample(Value, frozen=True, kw_only=True):
     """The upper bound of a histogram bucket."""
 
 
-class MetricFamily(Value, frozen=True, kw_only=True):
+class MetricFamily(Value):
     """All samples of one metric."""
 
     name: str
@@ -169,14 +169,14 @@ class MetricFamily(Value, frozen=True, kw_only=True):
     samples: tuple[MetricSample, ...] = ()
 
 
-class MetricsReport(Value, frozen=True, kw_only=True):
+class MetricsReport(Value):
     """A child's current metrics."""
 
     process: str
     families: tuple[MetricFamily, ...]
 
 
-class ShutdownNotice(Value, frozen=True, kw_only=True):
+class ShutdownNotice(Value):
     """Describes how a node is stopping."""
 
     back_within_s: float = 0.0
@@ -186,7 +186,7 @@ class ShutdownNotice(Value, frozen=True, kw_only=True):
     """
 
 
-class StopRequest(Value, frozen=True, kw_only=True):
+class StopRequest(Value):
     """Stop the node."""
 
     ends_tasks: bool = False
@@ -195,7 +195,7 @@ class StopRequest(Value, frozen=True, kw_only=True):
     """The time within which the node will restart, or 0 to use its configured value."""
 
 
-class StatusReply(Value, frozen=True, kw_only=True):
+class StatusReply(Value):
     """The node's status, as reported by its supervisor."""
 
     node_id: NodeId

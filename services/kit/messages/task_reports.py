@@ -16,7 +16,7 @@ OUT_OF_MEMORY_S = 3600.0
 """How long an out-of-memory kill remains an issue."""
 
 
-class MemoryKills(Value, frozen=True, kw_only=True):
+class MemoryKills(Value):
     """The processes of a running task that were recently killed for lack of memory."""
 
     task_id: TaskId
@@ -25,7 +25,7 @@ class MemoryKills(Value, frozen=True, kw_only=True):
     """The time since the first of them was killed."""
 
 
-class StatusResult(Value, frozen=True, kw_only=True):
+class StatusResult(Value):
     """The state of one task's status command. Its node judges the durations, so clocks don't have to agree."""
 
     task_id: TaskId
@@ -37,7 +37,7 @@ class StatusResult(Value, frozen=True, kw_only=True):
     """Why the command produces no valid report. Empty until that has lasted for the grace period."""
 
 
-class TaskReport(Value, frozen=True, kw_only=True):
+class TaskReport(Value):
     """The latest valid status report of a running task."""
 
     service_id: ServiceId
@@ -51,14 +51,14 @@ class TaskReport(Value, frozen=True, kw_only=True):
     """Whether the report is older than its ``max_age_s``, the command keeps failing, or the task's node is down."""
 
 
-class TaskReportsRequest(Value, frozen=True, kw_only=True):
+class TaskReportsRequest(Value):
     """Request the latest status reports of services."""
 
     services: tuple[str, ...] = ()
     """IDs, names, or ID prefixes. Empty means all services."""
 
 
-class TaskReportsReply(Value, frozen=True, kw_only=True):
+class TaskReportsReply(Value):
     """The reports, by service and then by slot. A task that has no report yet is omitted."""
 
     reports: tuple[TaskReport, ...] = ()

@@ -31,26 +31,26 @@ BACKUPS_UNUSABLE: Final = frozenset({BACKUP_UNREACHABLE, BACKUP_LOST})
 """The backup states in which none of a volume's backups can be used."""
 
 
-class VolumeReply(Value, frozen=True, kw_only=True):
+class VolumeReply(Value):
     """One volume."""
 
     volume: Volume
 
 
-class VolumeList(Value, frozen=True, kw_only=True):
+class VolumeList(Value):
     """Volumes, sorted by name."""
 
     volumes: tuple[Volume, ...] = ()
 
 
-class CreateVolumeRequest(Order, frozen=True, kw_only=True):
+class CreateVolumeRequest(Order):
     """Create a volume. Requests with the same request ID create only one volume."""
 
     spec: VolumeSpec
     request_id: str = ""
 
 
-class UpdateVolumeRequest(Order, frozen=True, kw_only=True):
+class UpdateVolumeRequest(Order):
     """Update a volume's labels and availability. Other fields are immutable."""
 
     volume_id: VolumeId
@@ -58,7 +58,7 @@ class UpdateVolumeRequest(Order, frozen=True, kw_only=True):
     spec: VolumeSpec
 
 
-class RemoveVolumeRequest(Order, frozen=True, kw_only=True):
+class RemoveVolumeRequest(Order):
     """Remove a volume and its data. The request is rejected while a task uses the volume.
 
     With ``force``, the volume is removed without calling its driver.
@@ -68,7 +68,7 @@ class RemoveVolumeRequest(Order, frozen=True, kw_only=True):
     force: bool = False
 
 
-class LocalVolumeEntry(Value, frozen=True, kw_only=True):
+class LocalVolumeEntry(Value):
     """A local volume, with the services that use it and the state of its backups."""
 
     volume: LocalVolume
@@ -94,13 +94,13 @@ class LocalVolumeEntry(Value, frozen=True, kw_only=True):
         return self.volume.id
 
 
-class LocalVolumeList(Value, frozen=True, kw_only=True):
+class LocalVolumeList(Value):
     """Local volumes, sorted by name and then by node."""
 
     volumes: tuple[LocalVolumeEntry, ...] = ()
 
 
-class KeepVolumeRequest(Order, frozen=True, kw_only=True):
+class KeepVolumeRequest(Order):
     """Pin a volume name to the copy on one node. Tasks that mount the volume then run on that node.
 
     With ``force``, the node doesn't need to have the volume, and tasks start there with an empty one.
@@ -113,7 +113,7 @@ class KeepVolumeRequest(Order, frozen=True, kw_only=True):
     force: bool = False
 
 
-class OtherCopy(Value, frozen=True, kw_only=True):
+class OtherCopy(Value):
     """A task that is running with a different copy of the volume than the pinned one."""
 
     service: str
@@ -126,14 +126,14 @@ class OtherCopy(Value, frozen=True, kw_only=True):
     """
 
 
-class KeepVolumeReply(Value, frozen=True, kw_only=True):
+class KeepVolumeReply(Value):
     """The newly pinned volume, and the tasks that still use another copy."""
 
     volume: LocalVolume
     others: tuple[OtherCopy, ...] = ()
 
 
-class RemoveLocalVolumeRequest(Order, frozen=True, kw_only=True):
+class RemoveLocalVolumeRequest(Order):
     """Remove a node's volume and its data. The request is rejected while a task uses the volume.
 
     With ``force``, if the volume is missing or its node is down, the cluster stops tracking the volume without waiting
@@ -148,7 +148,7 @@ class RemoveLocalVolumeRequest(Order, frozen=True, kw_only=True):
     """Whether to reject the request if the copy is pinned, because the user confirmed the removal of an unpinned one."""
 
 
-class VolumeMoveRequest(Value, frozen=True, kw_only=True):
+class VolumeMoveRequest(Value):
     """Check whether a volume can move, and find the volumes that must move with it. Nothing is changed."""
 
     volume: VolumeKey
@@ -158,7 +158,7 @@ class VolumeMoveRequest(Value, frozen=True, kw_only=True):
     """The nodes that the leader must not choose."""
 
 
-class VolumeMovePlan(Value, frozen=True, kw_only=True):
+class VolumeMovePlan(Value):
     """A move that the scheduler accepts."""
 
     volumes: tuple[LocalVolume, ...]
@@ -169,7 +169,7 @@ class VolumeMovePlan(Value, frozen=True, kw_only=True):
     """The services that move with the volumes."""
 
 
-class VolumeNoticesRequest(Value, frozen=True, kw_only=True):
+class VolumeNoticesRequest(Value):
     """Request warnings about the volumes of services that are about to be created or updated with these specs."""
 
     specs: tuple[ServiceSpec, ...]
@@ -177,13 +177,13 @@ class VolumeNoticesRequest(Value, frozen=True, kw_only=True):
     """The names of the services that are removed in the same deployment."""
 
 
-class VolumeNotices(Value, frozen=True, kw_only=True):
+class VolumeNotices(Value):
     """Warnings to show to the user."""
 
     notices: tuple[str, ...] = ()
 
 
-class VolumeProblem(Value, frozen=True, kw_only=True):
+class VolumeProblem(Value):
     """A volume that is unavailable, or that has several copies and no pinned one."""
 
     volume: str
@@ -206,13 +206,13 @@ class VolumeProblem(Value, frozen=True, kw_only=True):
     """The state of the volume's backups, with the same values as ``LocalVolumeEntry.backup_state``."""
 
 
-class VolumeProblemsRequest(Value, frozen=True, kw_only=True):
+class VolumeProblemsRequest(Value):
     """Request the current volume problems."""
 
     stale: bool = False
 
 
-class VolumeProblems(Value, frozen=True, kw_only=True):
+class VolumeProblems(Value):
     """Volume problems. Those that block tasks come first."""
 
     problems: tuple[VolumeProblem, ...] = field(default=(), name="troubles")

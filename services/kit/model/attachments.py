@@ -30,7 +30,7 @@ ATTACHMENTS_LABEL: Final = "swarmbus.attached"
 """The label of a service that has its attachments as JSON."""
 
 
-class Attachment(Value, frozen=True, kw_only=True):
+class Attachment(Value):
     """One attachment of a service. This type is stored."""
 
     noun: str

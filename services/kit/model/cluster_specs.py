@@ -6,7 +6,7 @@ from swarmbus.kit.model.specs import Annotations, DriverConfig
 from swarmbus.kit.model.value import Value
 
 
-class OrchestrationConfig(Value, frozen=True, kw_only=True):
+class OrchestrationConfig(Value):
     task_history_retention_limit: int = 5
     """The number of tasks to retain per slot, including running ones.
 
@@ -23,7 +23,7 @@ class OrchestrationConfig(Value, frozen=True, kw_only=True):
     """
 
 
-class RaftConfig(Value, frozen=True, kw_only=True):
+class RaftConfig(Value):
     """Settings of the Raft store. Election timeouts aren't included, because each manager sets its own."""
 
     snapshot_interval: int = 10000
@@ -31,13 +31,13 @@ class RaftConfig(Value, frozen=True, kw_only=True):
     log_entries_for_slow_followers: int = 500
 
 
-class DispatcherConfig(Value, frozen=True, kw_only=True):
+class DispatcherConfig(Value):
     """Settings of agent sessions."""
 
     heartbeat_period_s: float = 5.0
 
 
-class ExternalCa(Value, frozen=True, kw_only=True):
+class ExternalCa(Value):
     """An external CA that signs the certificate for the cluster's signing key."""
 
     protocol: str = "cfssl"
@@ -53,7 +53,7 @@ class ExternalCa(Value, frozen=True, kw_only=True):
         return self.ca_cert.split() in ([], certificate.split())
 
 
-class CaConfig(Value, frozen=True, kw_only=True):
+class CaConfig(Value):
     """Settings of the certificate authority."""
 
     node_cert_expiry_s: float = 90 * 24 * 3600.0
@@ -68,7 +68,7 @@ class CaConfig(Value, frozen=True, kw_only=True):
     force_rotate: int = 0
 
 
-class SchedulingConfig(Value, frozen=True, kw_only=True):
+class SchedulingConfig(Value):
     """Scheduler settings. Not in SwarmKit."""
 
     evictions_max: int = 0
@@ -82,7 +82,7 @@ class SchedulingConfig(Value, frozen=True, kw_only=True):
     """The minimum interval between rebalancing rounds."""
 
 
-class ClusterIngressConfig(Value, frozen=True, kw_only=True):
+class ClusterIngressConfig(Value):
     """Settings for traffic between gateways. Not in SwarmKit."""
 
     encrypted: bool = True
@@ -94,7 +94,7 @@ class ClusterIngressConfig(Value, frozen=True, kw_only=True):
     """Whether to enable transparent proxying on every published port, regardless of the port's own setting."""
 
 
-class NetworkingConfig(Value, frozen=True, kw_only=True):
+class NetworkingConfig(Value):
     """The address pools for networks that specify no subnet, and the settings for overlay networks."""
 
     default_address_pools: tuple[str, ...] = ("10.0.0.0/8",)
@@ -112,7 +112,7 @@ ACME_DISABLED_LABEL = "acme-disabled"
 """The label of a cluster whose admin has cleared the ACME directory, so that no command selects a default."""
 
 
-class AcmeConfig(Value, frozen=True, kw_only=True):
+class AcmeConfig(Value):
     """Settings for automatic TLS certificates for published ports, using ACME (RFC 8555). Not in SwarmKit.
 
     No certificates are ordered until ``directory`` is set, which accepts the CA's terms of service.
@@ -135,7 +135,7 @@ NO_TLS = "tls=none"
 """The query of an SMTP server's URL that turns off STARTTLS."""
 
 
-class MailConfig(Value, frozen=True, kw_only=True):
+class MailConfig(Value):
     """The outgoing email settings for alerts. Not in SwarmKit."""
 
     server: str = ""
@@ -146,7 +146,7 @@ class MailConfig(Value, frozen=True, kw_only=True):
     """The name of the secret that contains the password for the SMTP server."""
 
 
-class ClusterSpec(Value, frozen=True, kw_only=True):
+class ClusterSpec(Value):
     """The cluster's settings."""
 
     annotations: Annotations = Annotations(name="default")

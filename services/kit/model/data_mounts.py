@@ -25,7 +25,7 @@ from swarmbus.kit.model.validation.template_limits import (
 from swarmbus.kit.model.value import Value
 
 
-class DataMount(Value, frozen=True, kw_only=True):
+class DataMount(Value):
     """A local volume mount, with its name expanded for one slot."""
 
     key: VolumeKey

@@ -39,14 +39,14 @@ LEADER_KINDS: Final = frozenset(
 """The kinds of the resources that the leader writes automatically, and that can outlast what a user created."""
 
 
-class ExtensionSpec(Value, frozen=True, kw_only=True):
+class ExtensionSpec(Value):
     """Defines a resource kind. Resources use the extension's name as their ``kind``."""
 
     annotations: Annotations
     description: str = ""
 
 
-class ResourceSpec(Value, frozen=True, kw_only=True):
+class ResourceSpec(Value):
     """An object of a user-defined kind, with a payload of at most 1,023,999 bytes.
 
     Only labels and payload are mutable.

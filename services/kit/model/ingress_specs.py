@@ -4,7 +4,7 @@ from swarmbus.kit.model.states import BalanceAlgorithm, DataPlane, ProxyVersion
 from swarmbus.kit.model.value import Value
 
 
-class HttpConfig(Value, frozen=True, kw_only=True):
+class HttpConfig(Value):
     """How gateways handle HTTP. Each request is balanced separately, and WebSocket is supported."""
 
     head_bytes_max: int = 32768
@@ -69,7 +69,7 @@ class HttpConfig(Value, frozen=True, kw_only=True):
     """Name of a request header whose value, ``always`` or ``never``, selects the version during a canary release."""
 
 
-class IngressConfig(Value, frozen=True, kw_only=True):
+class IngressConfig(Value):
     """How gateways handle connections to an ingress port. Not in SwarmKit."""
 
     algorithm: BalanceAlgorithm = BalanceAlgorithm.P2C

@@ -57,7 +57,7 @@ from swarmbus.kit.model.storage.volumes import Publication, VolumeDriverNode, Vo
 from swarmbus.kit.model.value import Value
 
 
-class Meta(Value, frozen=True, kw_only=True):
+class Meta(Value):
     """Metadata that the store maintains."""
 
     version: int = 0
@@ -67,7 +67,7 @@ class Meta(Value, frozen=True, kw_only=True):
     updated_at: float = 0.0
 
 
-class EngineDescription(Value, frozen=True, kw_only=True):
+class EngineDescription(Value):
     """A task driver's description of its container engine."""
 
     name: str = ""
@@ -77,7 +77,7 @@ class EngineDescription(Value, frozen=True, kw_only=True):
     """The engine's plugins, each in the form ``Type/name``, and the encoded reports of ``node_reports.py``."""
 
 
-class TlsInfo(Value, frozen=True, kw_only=True):
+class TlsInfo(Value):
     """The root CA that a node trusts, and the issuer of its certificate."""
 
     trust_root: bytes = b""
@@ -85,7 +85,7 @@ class TlsInfo(Value, frozen=True, kw_only=True):
     cert_issuer_public_key: bytes = b""
 
 
-class NodeDescription(Value, frozen=True, kw_only=True):
+class NodeDescription(Value):
     hostname: str = ""
     platform: Platform = Platform()
     resources: Resources = Resources()
@@ -99,7 +99,7 @@ class NodeDescription(Value, frozen=True, kw_only=True):
     """The cluster volume drivers that are available on this node."""
 
 
-class NodeStatus(Value, frozen=True, kw_only=True):
+class NodeStatus(Value):
     """The dispatcher's view of a node."""
 
     state: NodeState = NodeState.UNKNOWN
@@ -114,7 +114,7 @@ class NodeStatus(Value, frozen=True, kw_only=True):
     """The typed form of the text, if it was stored. Read it with ``status_reasons.get_node_reason``."""
 
 
-class ManagerStatus(Value, frozen=True, kw_only=True):
+class ManagerStatus(Value):
     """A manager's Raft status. Computed on read, and never stored."""
 
     raft_addr: str = ""
@@ -124,7 +124,7 @@ class ManagerStatus(Value, frozen=True, kw_only=True):
     """Whether the manager has stale Raft state because it was restored. It can't vote until it has caught up."""
 
 
-class NodeCertificate(Value, frozen=True, kw_only=True):
+class NodeCertificate(Value):
     """The record of the certificate that was issued to a node."""
 
     role: Role = Role.WORKER
@@ -144,7 +144,7 @@ class NodeCertificate(Value, frozen=True, kw_only=True):
     """
 
 
-class Node(Value, frozen=True, kw_only=True):
+class Node(Value):
     """A member of the cluster."""
 
     id: NodeId
@@ -167,7 +167,7 @@ class Node(Value, frozen=True, kw_only=True):
         return self.spec.annotations.name or self.description.hostname
 
 
-class Named(Value, frozen=True, kw_only=True):
+class Named(Value):
     """An object with a user-assigned name."""
 
     @property
@@ -175,7 +175,7 @@ class Named(Value, frozen=True, kw_only=True):
         return self.spec.annotations.name  # type: ignore[attr-defined,no-any-return]
 
 
-class UpdateStatus(Value, frozen=True, kw_only=True):
+class UpdateStatus(Value):
     """The status of a service's update."""
 
     state: UpdateState = UpdateState.UPDATING
@@ -189,14 +189,14 @@ class UpdateStatus(Value, frozen=True, kw_only=True):
     """The typed form of the text, if it was stored. Read it with ``status_reasons.get_update_reason``."""
 
 
-class NetworkAddresses(Value, frozen=True, kw_only=True):
+class NetworkAddresses(Value):
     """The addresses of a service or task on one network, one for each of the network's IP versions."""
 
     network_id: NetworkId
     addresses: tuple[str, ...] = ()
 
 
-class Endpoint(Value, frozen=True, kw_only=True):
+class Endpoint(Value):
     """A service's allocated endpoint: its ports with every published port filled in, and its virtual addresses."""
 
     spec: EndpointSpec = EndpointSpec()
@@ -205,7 +205,7 @@ class Endpoint(Value, frozen=True, kw_only=True):
     """The service's virtual IPs, in the order of the spec's networks. Empty in DNS round-robin (dnsrr) mode."""
 
 
-class SavedVolume(Value, frozen=True, kw_only=True):
+class SavedVolume(Value):
     """A backup of a local volume."""
 
     id: str
@@ -220,7 +220,7 @@ class SavedVolume(Value, frozen=True, kw_only=True):
     """The original ``at``, if a later run has advanced it because the data is unchanged. Otherwise 0."""
 
 
-class JobStatus(Value, frozen=True, kw_only=True):
+class JobStatus(Value):
     """A job's current run, and the results of earlier runs."""
 
     iteration: int = 0
@@ -230,7 +230,7 @@ class JobStatus(Value, frozen=True, kw_only=True):
     """For a backup job, the backups in its repository, oldest first."""
 
 
-class Service(Named, frozen=True, kw_only=True):
+class Service(Named):
     id: ServiceId
     meta: Meta = Meta()
     spec: ServiceSpec
@@ -247,7 +247,7 @@ class Service(Named, frozen=True, kw_only=True):
     """None unless the service is autoscaled."""
 
 
-class SpecVersion(Value, frozen=True, kw_only=True):
+class SpecVersion(Value):
     """One version of a service's task template, kept while a task refers to it."""
 
     id: SpecVersionId
@@ -259,7 +259,7 @@ class SpecVersion(Value, frozen=True, kw_only=True):
     endpoint: EndpointSpec = EndpointSpec()
 
 
-class PortStatus(Value, frozen=True, kw_only=True):
+class PortStatus(Value):
     """A port on which a task actually listens."""
 
     name: str = ""
@@ -271,7 +271,7 @@ class PortStatus(Value, frozen=True, kw_only=True):
     """The address that the task listens on. Empty means the node's address."""
 
 
-class TaskStatus(Value, frozen=True, kw_only=True):
+class TaskStatus(Value):
     state: TaskState = TaskState.NEW
     timestamp: float = 0.0
     message: str = ""
@@ -292,7 +292,7 @@ class TaskStatus(Value, frozen=True, kw_only=True):
     """The typed form of the text, if it was stored. Read it with ``status_reasons.get_task_reason``."""
 
 
-class Task(Value, frozen=True, kw_only=True):
+class Task(Value):
     """One unit of work. It refers to its spec by (service_id, spec_version)."""
 
     id: TaskId
@@ -319,7 +319,7 @@ class Task(Value, frozen=True, kw_only=True):
     """The cluster's default log driver when the task was created. Not used if its template specifies a log driver."""
 
 
-class TokenLimits(Value, frozen=True, kw_only=True):
+class TokenLimits(Value):
     """The expiry time and use limit of a join token. SwarmKit has no equivalent."""
 
     expires_at: float = 0.0
@@ -328,7 +328,7 @@ class TokenLimits(Value, frozen=True, kw_only=True):
     """The number of remaining uses, or None for no limit."""
 
 
-class JoinTokens(Value, frozen=True, kw_only=True):
+class JoinTokens(Value):
     """The join token for each role."""
 
     worker: str = ""
@@ -337,7 +337,7 @@ class JoinTokens(Value, frozen=True, kw_only=True):
     manager_limits: TokenLimits = TokenLimits()
 
 
-class RootRotation(Value, frozen=True, kw_only=True):
+class RootRotation(Value):
     ca_cert: bytes = b""
     ca_key: bytes = b""
     intermediates: bytes = b""
@@ -345,7 +345,7 @@ class RootRotation(Value, frozen=True, kw_only=True):
     cross_signed_cert: bytes = b""
 
 
-class RootCa(Value, frozen=True, kw_only=True):
+class RootCa(Value):
     """The cluster's root CA."""
 
     ca_cert: bytes = b""
@@ -362,7 +362,7 @@ class RootCa(Value, frozen=True, kw_only=True):
     """The reason that the CA settings can't be applied yet, if any."""
 
 
-class RevokedCertificate(Value, frozen=True, kw_only=True):
+class RevokedCertificate(Value):
     """The certificate of a removed node. Retained until it expires."""
 
     node_id: NodeId
@@ -370,7 +370,7 @@ class RevokedCertificate(Value, frozen=True, kw_only=True):
     expires_at: float
 
 
-class AcmeAccount(Value, frozen=True, kw_only=True):
+class AcmeAccount(Value):
     """The cluster's account at an ACME server."""
 
     settings: AcmeConfig
@@ -381,7 +381,7 @@ class AcmeAccount(Value, frozen=True, kw_only=True):
     """Empty until the key is registered with the ACME server."""
 
 
-class CertificateOrder(Value, frozen=True, kw_only=True):
+class CertificateOrder(Value):
     """A pending ACME certificate order, tracked from the request until the certificate's secret exists.
 
     After a leader change, the new leader resumes the order.
@@ -410,7 +410,7 @@ class CertificateOrder(Value, frozen=True, kw_only=True):
     """TXT records that were set for challenges and must be removed. Maps each record's text to its name."""
 
 
-class Cluster(Value, frozen=True, kw_only=True):
+class Cluster(Value):
     """The cluster object. There is exactly one."""
 
     id: ClusterId
@@ -431,7 +431,7 @@ class Cluster(Value, frozen=True, kw_only=True):
     """The number of the last step in ``migrations/steps.py`` that the store has completed. Backups omit it."""
 
 
-class Secret(Named, frozen=True, kw_only=True):
+class Secret(Named):
     """One version of a secret; its data never changes."""
 
     id: SecretId
@@ -443,7 +443,7 @@ class Secret(Named, frozen=True, kw_only=True):
     """The version that replaced this one, or None for the current version."""
 
 
-class Config(Named, frozen=True, kw_only=True):
+class Config(Named):
     """One version of a config; its data never changes."""
 
     id: ConfigId
@@ -455,7 +455,7 @@ class Config(Named, frozen=True, kw_only=True):
     """The version that replaced this one, or None for the current version."""
 
 
-class Network(Named, frozen=True, kw_only=True):
+class Network(Named):
     """A network. It is immutable."""
 
     id: NetworkId
@@ -468,7 +468,7 @@ class Network(Named, frozen=True, kw_only=True):
     """
 
 
-class Volume(Named, frozen=True, kw_only=True):
+class Volume(Named):
     id: VolumeId
     meta: Meta = Meta()
     spec: VolumeSpec
@@ -482,7 +482,7 @@ class Volume(Named, frozen=True, kw_only=True):
     """The driver's last error."""
 
 
-class VolumeMove(Value, frozen=True, kw_only=True):
+class VolumeMove(Value):
     """A move of a local volume to another node, while that move is in progress.
 
     The tasks that use the volume have stopped or are stopping, and resume on the target node.
@@ -498,7 +498,7 @@ class VolumeMove(Value, frozen=True, kw_only=True):
     """
 
 
-class LocalVolume(Value, frozen=True, kw_only=True):
+class LocalVolume(Value):
     """A named volume that is stored on one node."""
 
     id: LocalVolumeId
@@ -526,7 +526,7 @@ class LocalVolume(Value, frozen=True, kw_only=True):
         return self.held.name
 
 
-class Extension(Named, frozen=True, kw_only=True):
+class Extension(Named):
     """A custom resource type. It is immutable."""
 
     id: ExtensionId
@@ -534,7 +534,7 @@ class Extension(Named, frozen=True, kw_only=True):
     spec: ExtensionSpec
 
 
-class Resource(Named, frozen=True, kw_only=True):
+class Resource(Named):
     """An object of a type that an extension declares. The cluster stores it but doesn't act on it."""
 
     id: ResourceId
@@ -558,7 +558,7 @@ Object = (
 )
 
 
-class ManagerPeer(Value, frozen=True, kw_only=True):
+class ManagerPeer(Value):
     """The information needed to connect to a manager.
 
     It includes the manager's certificate, because ZeroMQ's CURVE handshake needs the server's public key in advance.

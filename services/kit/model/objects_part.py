@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import ClassVar
 
-from msgspec import Struct
-
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.extensions import (
     APPS_KIND,
@@ -20,9 +18,10 @@ from swarmbus.kit.model.extensions import (
 )
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.task_declarations import SystemTask
+from swarmbus.kit.model.value import FrozenStruct
 
 
-class SystemSecretType(Struct, frozen=True, kw_only=True):
+class SystemSecretType(FrozenStruct):
     """Secrets that a feature uses itself, which only admins may use or change. Any one criterion identifies them."""
 
     purpose: str
@@ -34,7 +33,7 @@ class SystemSecretType(Struct, frozen=True, kw_only=True):
     """A label that only admins can set. The dashboard doesn't list the secrets that have it."""
 
 
-class DataStoreType(Struct, frozen=True, kw_only=True):
+class DataStoreType(FrozenStruct):
     """Services that keep users' data, whose parts need the same permission as a command in their tasks."""
 
     label: str
@@ -50,7 +49,7 @@ class DataStoreType(Struct, frozen=True, kw_only=True):
     """The warning for ``secret rotate``, by the suffix of the secret's name. ``{name}`` is the main service."""
 
 
-class OwnerType(Struct, frozen=True, kw_only=True):
+class OwnerType(FrozenStruct):
     """Records from which the leader derives services (``ownership.py``). Only it reads and writes their resources."""
 
     kind: str

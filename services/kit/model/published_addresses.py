@@ -28,7 +28,7 @@ PUBLIC_HOSTS_MAX: Final = 16
 _PUBLIC_HOST: Final = re.compile(r"(?!(?:127\.0\.0\.1|::1|localhost)$)[A-Za-z0-9:][A-Za-z0-9_.:-]{0,252}")
 
 
-class PublishedAddress(Value, frozen=True, kw_only=True):
+class PublishedAddress(Value):
     """Where one ingress port of a service accepts connections."""
 
     service: str

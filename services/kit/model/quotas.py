@@ -20,7 +20,7 @@ RESOURCES: Final = {
 """Maps each field of ``QuotaLimits`` and ``QuotaUsage`` to its name in flags and messages."""
 
 
-class QuotaLimits(Value, frozen=True, kw_only=True):
+class QuotaLimits(Value):
     """The limits of a quota. None means unlimited, and 0 allows nothing."""
 
     nano_cpus: int | None = None
@@ -36,7 +36,7 @@ class QuotaLimits(Value, frozen=True, kw_only=True):
     """The limit on the combined number of services, secrets, configs, networks, and cluster volumes."""
 
 
-class QuotaUsage(Value, frozen=True, kw_only=True):
+class QuotaUsage(Value):
     """The usage that counts against a quota, in the units of ``QuotaLimits``."""
 
     nano_cpus: int = 0
@@ -49,7 +49,7 @@ class QuotaUsage(Value, frozen=True, kw_only=True):
     objects: int = 0
 
 
-class Quota(Value, frozen=True, kw_only=True):
+class Quota(Value):
     """A quota as the cluster stores it."""
 
     stack: str
@@ -57,7 +57,7 @@ class Quota(Value, frozen=True, kw_only=True):
     limits: QuotaLimits
 
 
-class QuotaStatus(Value, frozen=True, kw_only=True):
+class QuotaStatus(Value):
     """A quota and its current usage."""
 
     stack: str

@@ -6,7 +6,7 @@ METRIC_LABEL = "swarmbus.metric."
 """The prefix of the labels that hold metric commands in Docker's JSON."""
 
 
-class ScaleTarget(Value, frozen=True, kw_only=True):
+class ScaleTarget(Value):
     """The load per task that autoscaling aims for."""
 
     metric: str
@@ -16,7 +16,7 @@ class ScaleTarget(Value, frozen=True, kw_only=True):
     """Whether a ``cpu`` or ``memory`` value is a percentage of the task's reservation, or else of its limit."""
 
 
-class Autoscale(Value, frozen=True, kw_only=True):
+class Autoscale(Value):
     """The range and the targets of an autoscaled service."""
 
     min_replicas: int = 1
@@ -30,7 +30,7 @@ class Autoscale(Value, frozen=True, kw_only=True):
     """Whether autoscaling is suspended, so that the service runs the number of replicas in its mode."""
 
 
-class ScaleStatus(Value, frozen=True, kw_only=True):
+class ScaleStatus(Value):
     """The autoscaler's latest decision. It is written only when the number of replicas changes."""
 
     replicas: int
@@ -38,7 +38,7 @@ class ScaleStatus(Value, frozen=True, kw_only=True):
     changed_at: float = 0.0
 
 
-class CanaryStep(Value, frozen=True, kw_only=True):
+class CanaryStep(Value):
     """One step of a canary release."""
 
     percent: float
@@ -48,7 +48,7 @@ class CanaryStep(Value, frozen=True, kw_only=True):
     """Whether the step lasts until a user promotes the release, instead of for ``duration_s``."""
 
 
-class CanaryStatus(Value, frozen=True, kw_only=True):
+class CanaryStatus(Value):
     """The progress of an update whose new version runs alongside the stable version."""
 
     step: int = 0

@@ -25,14 +25,14 @@ from swarmbus.kit.model.states import (
 from swarmbus.kit.model.value import Value
 
 
-class Annotations(Value, frozen=True, kw_only=True):
+class Annotations(Value):
     """Name and labels of an object."""
 
     name: str = ""
     labels: dict[str, str] = {}
 
 
-class GenericResource(Value, frozen=True, kw_only=True):
+class GenericResource(Value):
     """A countable or named resource of a node, such as a GPU. It's countable if ``names`` is empty."""
 
     kind: str
@@ -40,7 +40,7 @@ class GenericResource(Value, frozen=True, kw_only=True):
     names: tuple[str, ...] = ()
 
 
-class Resources(Value, frozen=True, kw_only=True):
+class Resources(Value):
     """An amount of a node's resources."""
 
     nano_cpus: int = 0
@@ -48,7 +48,7 @@ class Resources(Value, frozen=True, kw_only=True):
     generic: tuple[GenericResource, ...] = ()
 
 
-class ResourceRequirements(Value, frozen=True, kw_only=True):
+class ResourceRequirements(Value):
     """Resource limits, which the driver enforces, and reservations, which the scheduler uses."""
 
     limits: Resources = Resources()
@@ -57,7 +57,7 @@ class ResourceRequirements(Value, frozen=True, kw_only=True):
     memory_swappiness: int | None = None
 
 
-class RestartPolicy(Value, frozen=True, kw_only=True):
+class RestartPolicy(Value):
     """When and how often a task is replaced after it exits."""
 
     condition: RestartCondition = RestartCondition.ANY
@@ -77,20 +77,20 @@ class RestartPolicy(Value, frozen=True, kw_only=True):
     """
 
 
-class SpreadPreference(Value, frozen=True, kw_only=True):
+class SpreadPreference(Value):
     """Spread tasks evenly over the values of a label, for example ``node.labels.zone``."""
 
     descriptor: str
 
 
-class Platform(Value, frozen=True, kw_only=True):
+class Platform(Value):
     """CPU architecture and operating system. An empty field matches anything."""
 
     architecture: str = ""
     os: str = ""
 
 
-class Placement(Value, frozen=True, kw_only=True):
+class Placement(Value):
     """The rules for which nodes can run a service's tasks."""
 
     constraints: tuple[str, ...] = ()
@@ -111,7 +111,7 @@ class Placement(Value, frozen=True, kw_only=True):
     """Tasks with a higher priority are placed first, and can preempt lower ones if the cluster allows it."""
 
 
-class Mount(Value, frozen=True, kw_only=True):
+class Mount(Value):
     """A file system mount of a task."""
 
     type: MountType = MountType.BIND
@@ -136,7 +136,7 @@ class Mount(Value, frozen=True, kw_only=True):
     """Whether to fail if the mounts below a read-only bind mount can't be made read-only too."""
 
 
-class FileTarget(Value, frozen=True, kw_only=True):
+class FileTarget(Value):
     """The file in which a task finds a secret or config."""
 
     name: str
@@ -145,7 +145,7 @@ class FileTarget(Value, frozen=True, kw_only=True):
     mode: int = 0o444
 
 
-class SecretReference(Value, frozen=True, kw_only=True):
+class SecretReference(Value):
     """A task's use of a secret."""
 
     secret_id: SecretId
@@ -153,7 +153,7 @@ class SecretReference(Value, frozen=True, kw_only=True):
     target: FileTarget
 
 
-class ConfigReference(Value, frozen=True, kw_only=True):
+class ConfigReference(Value):
     """A task's use of a config. Without a target, the config isn't mounted, and only the task's driver reads it."""
 
     config_id: ConfigId
@@ -161,7 +161,7 @@ class ConfigReference(Value, frozen=True, kw_only=True):
     target: FileTarget | None = None
 
 
-class HealthCheck(Value, frozen=True, kw_only=True):
+class HealthCheck(Value):
     """A task's health check.
 
     ``test`` is ("CMD", …), ("CMD-SHELL", line), ("TCP", port), ("HTTP", url), or ("NONE",).
@@ -175,7 +175,7 @@ class HealthCheck(Value, frozen=True, kw_only=True):
     start_interval_s: float = 5.0
 
 
-class Ulimit(Value, frozen=True, kw_only=True):
+class Ulimit(Value):
     """A kernel resource limit."""
 
     name: str
@@ -183,7 +183,7 @@ class Ulimit(Value, frozen=True, kw_only=True):
     hard: int
 
 
-class Privileges(Value, frozen=True, kw_only=True):
+class Privileges(Value):
     """Security settings of a container."""
 
     credential_spec_config: str = ""
@@ -198,7 +198,7 @@ class Privileges(Value, frozen=True, kw_only=True):
     no_new_privileges: bool = False
 
 
-class ContainerSpec(Value, frozen=True, kw_only=True):
+class ContainerSpec(Value):
     """The workload of a task.
 
     The process driver uses ``command`` and ``args``. Container drivers use ``image`` and all other fields.
@@ -244,7 +244,7 @@ class ContainerSpec(Value, frozen=True, kw_only=True):
     """Whether the container has all capabilities and all of the host's devices, as with ``docker run --privileged``."""
 
 
-class NetworkAttachmentConfig(Value, frozen=True, kw_only=True):
+class NetworkAttachmentConfig(Value):
     """A task's requested attachment to a network."""
 
     target: NetworkId
@@ -253,7 +253,7 @@ class NetworkAttachmentConfig(Value, frozen=True, kw_only=True):
     driver_options: dict[str, str] = {}
 
 
-class DriverConfig(Value, frozen=True, kw_only=True):
+class DriverConfig(Value):
     """A named driver with options."""
 
     name: str = ""
@@ -264,7 +264,7 @@ class DriverConfig(Value, frozen=True, kw_only=True):
         return hash(self.name)
 
 
-class VolumeCopy(Value, frozen=True, kw_only=True):
+class VolumeCopy(Value):
     """A local volume that a task backs up, restores, or moves. Not in SwarmKit."""
 
     name: str
@@ -287,7 +287,7 @@ class VolumeCopy(Value, frozen=True, kw_only=True):
         return not (self.is_new or self.moves_to)
 
 
-class TaskSpec(Value, frozen=True, kw_only=True):
+class TaskSpec(Value):
     """The template of a service's tasks."""
 
     driver: str = "docker"
@@ -303,7 +303,7 @@ class TaskSpec(Value, frozen=True, kw_only=True):
     copies: VolumeCopy | None = None
 
 
-class UpdateConfig(Value, frozen=True, kw_only=True):
+class UpdateConfig(Value):
     """How a change of the spec is rolled out."""
 
     parallelism: int = 1
@@ -317,17 +317,17 @@ class UpdateConfig(Value, frozen=True, kw_only=True):
     """The steps in which the new version receives traffic before any task is replaced. Not in SwarmKit."""
 
 
-class Replicated(Value, frozen=True, kw_only=True, tag="replicated"):
+class Replicated(Value, tag="replicated"):
     """A fixed number of identical tasks."""
 
     replicas: int = 1
 
 
-class Global(Value, frozen=True, kw_only=True, tag="global"):
+class Global(Value, tag="global"):
     """One task on every eligible node."""
 
 
-class CronSchedule(Value, frozen=True, kw_only=True):
+class CronSchedule(Value):
     """When a job runs. Not in SwarmKit."""
 
     cron: str
@@ -347,7 +347,7 @@ class CronSchedule(Value, frozen=True, kw_only=True):
     suspended: bool = False
 
 
-class ReplicatedJob(Value, frozen=True, kw_only=True, tag="replicated-job"):
+class ReplicatedJob(Value, tag="replicated-job"):
     """Tasks that run to completion."""
 
     max_concurrent: int = 1
@@ -356,7 +356,7 @@ class ReplicatedJob(Value, frozen=True, kw_only=True, tag="replicated-job"):
     """When the job runs. None means that it runs once immediately, and again whenever the spec changes."""
 
 
-class GlobalJob(Value, frozen=True, kw_only=True, tag="global-job"):
+class GlobalJob(Value, tag="global-job"):
     """One task that runs to completion on every eligible node."""
 
     schedule: CronSchedule | None = None
@@ -377,7 +377,7 @@ def format_mode(mode: ServiceMode) -> str:
             return "global job"
 
 
-class PortConfig(Value, frozen=True, kw_only=True):
+class PortConfig(Value):
     name: str = ""
     protocol: Protocol = Protocol.TCP
     target_port: int
@@ -387,14 +387,14 @@ class PortConfig(Value, frozen=True, kw_only=True):
     ingress: IngressConfig = IngressConfig()
 
 
-class EndpointSpec(Value, frozen=True, kw_only=True):
+class EndpointSpec(Value):
     """How a service is reached."""
 
     mode: EndpointMode = EndpointMode.VIP
     ports: tuple[PortConfig, ...] = ()
 
 
-class Dependency(Value, frozen=True, kw_only=True):
+class Dependency(Value):
     """A condition that another service must meet before a task is placed. Not in SwarmKit."""
 
     service: str
@@ -402,7 +402,7 @@ class Dependency(Value, frozen=True, kw_only=True):
     condition: DependencyCondition = DependencyCondition.STARTED
 
 
-class ServiceSpec(Value, frozen=True, kw_only=True):
+class ServiceSpec(Value):
     """The desired state of a service."""
 
     annotations: Annotations
@@ -440,7 +440,7 @@ def is_global(spec: ServiceSpec) -> bool:
     return isinstance(spec.mode, Global | GlobalJob)
 
 
-class NodeSpec(Value, frozen=True, kw_only=True):
+class NodeSpec(Value):
     """The desired state of a node."""
 
     annotations: Annotations = Annotations()
@@ -449,7 +449,7 @@ class NodeSpec(Value, frozen=True, kw_only=True):
     availability: Availability = Availability.ACTIVE
 
 
-class SecretSpec(Value, frozen=True, kw_only=True):
+class SecretSpec(Value):
     """The desired state of a secret, whose data is 1 to 511,999 bytes."""
 
     annotations: Annotations
@@ -458,7 +458,7 @@ class SecretSpec(Value, frozen=True, kw_only=True):
     driver: DriverConfig = DriverConfig()
 
 
-class ConfigSpec(Value, frozen=True, kw_only=True):
+class ConfigSpec(Value):
     """The desired state of a config, whose data is 1 to 1,023,999 bytes."""
 
     annotations: Annotations
@@ -466,7 +466,7 @@ class ConfigSpec(Value, frozen=True, kw_only=True):
     templating: str = ""
 
 
-class IpamConfig(Value, frozen=True, kw_only=True):
+class IpamConfig(Value):
     """An address range of a network; an empty subnet means one from the cluster's pools."""
 
     subnet: str = ""
@@ -478,7 +478,7 @@ class IpamConfig(Value, frozen=True, kw_only=True):
     """Named addresses that are used outside the cluster, and are never assigned to tasks."""
 
 
-class NetworkSpec(Value, frozen=True, kw_only=True):
+class NetworkSpec(Value):
     """The desired state of a network. On each node, the driver that runs the tasks implements the network."""
 
     annotations: Annotations

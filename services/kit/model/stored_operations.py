@@ -42,7 +42,7 @@ class OperationState(StrEnum):
         return self in {OperationState.RUNNING, OperationState.UNDOING}
 
 
-class OperationScope(Value, frozen=True, kw_only=True):
+class OperationScope(Value):
     """Describes an operation and the objects that it changes. Viewers of its stack can read all of it."""
 
     title: str
@@ -73,7 +73,7 @@ class OperationScope(Value, frozen=True, kw_only=True):
         return self.overlaps(earlier) or (self.is_deployment and earlier.is_deployment and self.stack == earlier.stack)
 
 
-class StoredError(Value, frozen=True, kw_only=True):
+class StoredError(Value):
     """A stored ``SwarmError``."""
 
     code: int
@@ -94,7 +94,7 @@ class StoredError(Value, frozen=True, kw_only=True):
         return error
 
 
-class StoredOperation(Value, frozen=True, kw_only=True):
+class StoredOperation(Value):
     """The part of an operation that viewers of its stack can read."""
 
     id: ResourceId
@@ -140,7 +140,7 @@ class StoredOperation(Value, frozen=True, kw_only=True):
         return swarmctl("operation wait", ref) if subcommand == "wait" else swarmctl("operation cancel", *flags, ref)
 
 
-class OperationOutcome(Value, frozen=True, kw_only=True):
+class OperationOutcome(Value):
     """The part of an operation that only its user and admins can read, because it can contain the output of tasks."""
 
     result: bytes = b""
@@ -150,7 +150,7 @@ class OperationOutcome(Value, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
 
 
-class OperationRecord(Value, frozen=True, kw_only=True):
+class OperationRecord(Value):
     operation: StoredOperation
     outcome: OperationOutcome = OperationOutcome()
     user: User | None = None

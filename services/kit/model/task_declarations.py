@@ -28,7 +28,7 @@ _FINGERPRINT_BYTES: Final = 8
 _ON_NODE: Final = "node.id=="
 
 
-class SystemTask(Value, frozen=True, kw_only=True):
+class SystemTask(Value):
     """A task that swarmbus runs for itself. A subclass is a kind, and its fields are the parameters.
 
     Declarations store ``KIND`` and the names of the fields, so neither can change, and a new field needs a default.
@@ -62,7 +62,7 @@ class SystemTask(Value, frozen=True, kw_only=True):
         return self
 
 
-class VolumeTask(SystemTask, frozen=True, kw_only=True):
+class VolumeTask(SystemTask):
     """A system task that reads or creates a local volume, as specified by ``TaskSpec.copies``."""
 
     IS_CANCELED_BY_PIN: ClassVar[bool] = False
@@ -71,7 +71,7 @@ class VolumeTask(SystemTask, frozen=True, kw_only=True):
     volume: VolumeKey
 
 
-class RestoreTask(VolumeTask, frozen=True, kw_only=True):
+class RestoreTask(VolumeTask):
     """A task that creates a volume from saved data. No task starts on the volume until the result is pinned."""
 
     IS_TEMPORARY: ClassVar[bool] = True
@@ -83,7 +83,7 @@ class RestoreTask(VolumeTask, frozen=True, kw_only=True):
     """
 
 
-class _Declaration(Value, frozen=True, kw_only=True):
+class _Declaration(Value):
     kind: str
     parameters: dict[str, Any] = {}
     fingerprint: str

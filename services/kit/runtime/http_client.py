@@ -13,9 +13,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from msgspec import Struct, field
+from msgspec import field
 
 from swarmbus.kit.model.text import format_address
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.telemetry.http_server import read_next_http_event
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ class ProxyFailed(OSError):
     """The proxy is unusable or rejected the request. The message never contains the proxy's password."""
 
 
-class HttpResponse(Struct, frozen=True, kw_only=True):
+class HttpResponse(FrozenStruct):
     status: int
     headers: Mapping[str, str] = field(default_factory=dict)
     """Keyed by lowercase header name."""

@@ -32,7 +32,7 @@ _FILTER_BITS = 1 << 16
 _FASTEST = 1
 
 
-class AuditRecord(Value, frozen=True):
+class AuditRecord(Value, kw_only=False):
     version: int
     origin: Origin
     touched: tuple[Touched, ...]
@@ -72,7 +72,7 @@ def _merge_by_object(steps: Iterable[Touched]) -> list[Touched]:
     return [each for each in together.values() if each[0] is not each[1]]
 
 
-class AuditBlock(Value, frozen=True, kw_only=True, array_like=True):
+class AuditBlock(Value, array_like=True):
     """A sequence of consecutive transactions."""
 
     first: int
@@ -92,7 +92,7 @@ class AuditBlock(Value, frozen=True, kw_only=True, array_like=True):
             yield version, origin, tuple(_decode_change_event(change, known) for change in changes)
 
 
-class _EncodedChange(Value, frozen=True, array_like=True):
+class _EncodedChange(Value, kw_only=False, array_like=True):
     table: Table
     id: str
     new: bytes

@@ -36,7 +36,7 @@ from swarmbus.kit.state.view import StoreView
 _NO_NODE = -1
 
 
-class Places(Value, frozen=True, kw_only=True, array_like=True):
+class Places(Value, array_like=True):
     """The node assignments of a group of tasks, and the generic resources that each task was given on its node."""
 
     nodes: tuple[NodeId, ...] = ()
@@ -46,7 +46,7 @@ class Places(Value, frozen=True, kw_only=True, array_like=True):
     """Keyed by task index, for the tasks whose generic resources are set."""
 
 
-class CreatedTasks(Value, frozen=True, kw_only=True, array_like=True):
+class CreatedTasks(Value, array_like=True):
     like: Task
     """The fields that the tasks have in common. Its service, ID, slot, and node are ignored."""
     services: tuple[tuple[ServiceId, int], ...]
@@ -58,7 +58,7 @@ class CreatedTasks(Value, frozen=True, kw_only=True, array_like=True):
     places: Places
 
 
-class StatusColumns(Value, frozen=True, kw_only=True, array_like=True):
+class StatusColumns(Value, array_like=True):
     """A task status without ``applied_by`` and ``applied_at``, which ``UpdatedTasks`` stores once for all its tasks."""
 
     state: TaskState
@@ -72,7 +72,7 @@ class StatusColumns(Value, frozen=True, kw_only=True, array_like=True):
     ran_s: float = 0.0
 
 
-class UpdatedTasks(Value, frozen=True, kw_only=True, array_like=True):
+class UpdatedTasks(Value, array_like=True):
     """Tasks in which the same fields changed."""
 
     ids: tuple[TaskId, ...]
@@ -92,7 +92,7 @@ class UpdatedTasks(Value, frozen=True, kw_only=True, array_like=True):
     places: Places = Places()
 
 
-class PackedTasks(Value, frozen=True, kw_only=True, array_like=True, rename={"created": "births", "updated": "turns"}):
+class PackedTasks(Value, array_like=True, rename={"created": "births", "updated": "turns"}):
     created: tuple[CreatedTasks, ...] = ()
     updated: tuple[UpdatedTasks, ...] = ()
 

@@ -26,7 +26,7 @@ IN_FLIGHT_MAX = RESULTS_MAX // 2
 """Maximum distance between a client's newest sequence number and its oldest unacknowledged one."""
 
 
-class ClientSession(Value, frozen=True, kw_only=True):
+class ClientSession(Value):
     """One client's stored results, oldest first, in snapshot form."""
 
     client: str

@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import cast
 
 import msgspec
-from msgspec import Struct
 
 from swarmbus.kit.model.ids import (
     ConfigId,
@@ -46,7 +45,7 @@ from swarmbus.kit.model.objects import (
     Volume,
 )
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.value import FrozenStruct, Value
 from swarmbus.kit.state.addresses import AddressIndex
 from swarmbus.kit.state.packed_task_writes import (
     CreatedTasks,
@@ -83,7 +82,7 @@ from swarmbus.kit.state.transaction_checks import check_operation
 from swarmbus.kit.state.view import get_task_spec
 
 
-class ObjectChangeEvent(Value, frozen=True, kw_only=True):
+class ObjectChangeEvent(Value):
     """One object before and after a transaction; ``old`` is None for a create, ``new`` for a remove."""
 
     action: Action
@@ -99,7 +98,7 @@ class ObjectChangeEvent(Value, frozen=True, kw_only=True):
         return item
 
 
-class StateSnapshot(Struct, frozen=True, kw_only=True):
+class StateSnapshot(FrozenStruct):
     """All objects and sessions at one version."""
 
     version: int

@@ -23,7 +23,7 @@ class Action(StrEnum):
     """Packed creates and updates of many tasks (see ``packed_task_writes.py``). ``id`` is the first task's ID."""
 
 
-class Op(Value, frozen=True, kw_only=True):
+class Op(Value):
     """One operation of a transaction.
 
     ``base`` is the object version that the writer read. An update or remove fails if the object has another version,
@@ -37,7 +37,7 @@ class Op(Value, frozen=True, kw_only=True):
     base: int = 0
 
 
-class Origin(Value, frozen=True, kw_only=True):
+class Origin(Value):
     """The actor, cause, and time of a transaction. These turn the event stream into an audit log."""
 
     actor: str = ""
@@ -51,7 +51,7 @@ class Origin(Value, frozen=True, kw_only=True):
 NO_ORIGIN = Origin()
 
 
-class Transaction(Value, frozen=True, kw_only=True):
+class Transaction(Value):
     """A transaction, identified by (client, sequence). It is applied once, and every retry receives the same result."""
 
     client: str
@@ -104,7 +104,7 @@ CONCURRENT_WRITE_CONFLICTS = frozenset(
 """Conflicts that are caused by concurrent writes. After one, the request is evaluated again on the current state."""
 
 
-class TxConflict(Value, frozen=True, kw_only=True):
+class TxConflict(Value):
     """The first operation that failed."""
 
     reason: ConflictReason
@@ -113,14 +113,14 @@ class TxConflict(Value, frozen=True, kw_only=True):
     message: str
 
 
-class TxResult(Value, frozen=True, kw_only=True):
+class TxResult(Value):
     """A transaction's result. ``version`` is the store version after it. If there is a conflict, nothing changed."""
 
     version: int
     conflict: TxConflict | None = None
 
 
-class StoredObjectChange(Value, frozen=True, kw_only=True):
+class StoredObjectChange(Value):
     """An object's state after a transaction, or its last state if it was removed."""
 
     action: Action

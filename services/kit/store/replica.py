@@ -15,19 +15,18 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import aclosing
 
-from msgspec import Struct
-
 from swarmbus.kit.bus.connection import Connection
 from swarmbus.kit.bus.reconnect import BackOff, Dial, SharedConnection
 from swarmbus.kit.errors import DeadlineExceeded, ResourceExhausted, Unavailable
 from swarmbus.kit.messages import store
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TYPES, Table
 from swarmbus.kit.state.transaction import NO_ORIGIN, Action, Origin, StoredObjectChange
 from swarmbus.kit.wire.chunking import join_stream_parts
 
 
-class ChangeBatch(Struct, frozen=True, kw_only=True):
+class ChangeBatch(FrozenStruct):
     """The changes from one transaction or, if ``reset`` is true, from a resync."""
 
     version: int

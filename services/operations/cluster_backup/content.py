@@ -7,18 +7,18 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.backup import BackupItem, StoredObject
 from swarmbus.kit.model.extensions import APPS_KIND
 from swarmbus.kit.model.objects import Extension, Object, Resource, Service
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.tables import TABLE_OF, Table, decode_object, encode_object, get_unique_name
 from swarmbus.migrations.backup_parts import upgrade_backup
 
 
-class BackupContent(Struct, frozen=True, kw_only=True):
+class BackupContent(FrozenStruct):
     version: int
     cluster_id: str
     at: float

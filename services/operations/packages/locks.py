@@ -15,7 +15,7 @@ RESTIC_PACKAGES: Final = ("restic", "openssh", "ca-certificates")
 """The conda packages of every runtime that uploads backups."""
 
 
-class LockedPackage(Value, frozen=True, kw_only=True):
+class LockedPackage(Value):
     name: str
     version: str
     source: str
@@ -30,7 +30,7 @@ class LockedPackage(Value, frozen=True, kw_only=True):
         return f"sha256:{self.sha256}"
 
 
-class LockedRuntime(Value, frozen=True, kw_only=True):
+class LockedRuntime(Value):
     version: str
     """The full version of the main package, such as ``18.6``."""
     glibc: tuple[int, int]

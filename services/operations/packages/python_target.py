@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from msgspec import Struct
 from packaging.markers import Marker, default_environment
 
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.packages.uv import PLATFORMS
 
 GLIBC_BASELINE: Final = 28
@@ -15,7 +15,7 @@ _UV_GLIBC_VERSIONS: Final = range(31, 41)
 """The newer glibc versions for which uv has a platform name."""
 
 
-class Target(Struct, frozen=True, kw_only=True):
+class Target(FrozenStruct):
     """An interpreter on a platform."""
 
     version: tuple[int, int, int]

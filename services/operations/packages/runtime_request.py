@@ -6,9 +6,10 @@ from collections.abc import Callable
 from pathlib import Path
 from threading import Event
 
-from msgspec import Struct, field
+from msgspec import field
 
 from swarmbus.kit.errors import Details, FailedPrecondition
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.clock import Clock
 
 
@@ -21,7 +22,7 @@ class UnsuitableHost(FailedPrecondition):
         """The cause in one line."""
 
 
-class RuntimeRequest(Struct, frozen=True, kw_only=True):
+class RuntimeRequest(FrozenStruct):
     cache: Path
     """The directory in which a language can create its own cache directory."""
     clock: Clock

@@ -23,6 +23,7 @@ from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.states import Role
 from swarmbus.kit.model.text import format_address
 from swarmbus.kit.model.typed_data.node_reports import TUNNEL
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context
 from swarmbus.operations.provision import remote_install, remote_repair
@@ -51,7 +52,7 @@ _REPAIR_SCRIPT = (remote_install, discovery, remote_upgrade, remote_repair)
 Report = Callable[[str], None]
 
 
-class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
+class Diagnosis(FrozenStruct):
     """The state of an existing node's installation, as reported by ``remote_repair.diagnose``."""
 
     damage: str = ""
@@ -61,7 +62,7 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
     certificate: str = ""
 
 
-class HostInfo(msgspec.Struct, frozen=True, kw_only=True):
+class HostInfo(FrozenStruct):
     """The state of the remote host, as reported by ``remote_install.check``."""
 
     system: TargetPlatform
@@ -92,7 +93,7 @@ class HostInfo(msgspec.Struct, frozen=True, kw_only=True):
         return not self.installed and (self.system.python < PYTHON_MIN or not self.is_python_suitable)
 
 
-class NodeStartResult(msgspec.Struct, frozen=True, kw_only=True):
+class NodeStartResult(FrozenStruct):
     by: str
     """How the node was started: ``systemd``, ``itself`` (as a detached process), or empty if it was already running."""
     node_id: str

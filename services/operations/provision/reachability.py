@@ -15,8 +15,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-import msgspec
-
 from swarmbus.kit.bus.ports import HostPort, derive_node_ports, parse_address
 from swarmbus.kit.errors import FailedPrecondition, SwarmError
 from swarmbus.kit.model.liveness import is_leader_node, is_node_ready
@@ -26,6 +24,7 @@ from swarmbus.kit.model.networking.sites import get_site
 from swarmbus.kit.model.objects import Node, format_node_name
 from swarmbus.kit.model.states import Protocol
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.provision import remote_install, remote_probe
 from swarmbus.operations.provision.blocked_paths import (
     FIREWALL_RULE,
@@ -93,14 +92,14 @@ class NewNode(NamedTuple):
         return ports
 
 
-class _Listening(msgspec.Struct, frozen=True, kw_only=True):
+class _Listening(FrozenStruct):
     address: str
     opened: list[tuple[int, str]]
     in_use: list[tuple[int, str]]
     firewall: tuple[str, ...]
 
 
-class _ProbeResult(msgspec.Struct, frozen=True, kw_only=True):
+class _ProbeResult(FrozenStruct):
     errors: list[str]
     has_address: bool
 

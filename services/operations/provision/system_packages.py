@@ -6,11 +6,10 @@ from collections.abc import Callable
 from itertools import groupby
 from typing import Final
 
-import msgspec
-
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.firewall.forwarding import explain_blocked_forwarding
 from swarmbus.kit.model.typed_data.node_reports import HOST_FIREWALL
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.provision import remote_install, remote_packages
 from swarmbus.operations.provision.remote_host import RemoteHost
 
@@ -26,7 +25,7 @@ _CONSEQUENCES: Final = {
 }
 
 
-class EngineResult(msgspec.Struct, frozen=True, kw_only=True):
+class EngineResult(FrozenStruct):
     """The result of ``remote_packages.set_up_engine``."""
 
     installed: str = ""
@@ -36,7 +35,7 @@ class EngineResult(msgspec.Struct, frozen=True, kw_only=True):
     hint: str = ""
 
 
-class PackagesResult(msgspec.Struct, frozen=True, kw_only=True):
+class PackagesResult(FrozenStruct):
     """The result of ``remote_packages.install_packages``."""
 
     installed: list[str]
@@ -47,7 +46,7 @@ class PackagesResult(msgspec.Struct, frozen=True, kw_only=True):
     """The command that installs the missing packages, or empty if the package manager is unknown."""
 
 
-class SandboxResult(msgspec.Struct, frozen=True, kw_only=True):
+class SandboxResult(FrozenStruct):
     """The result of ``remote_install.set_up_sandbox``."""
 
     profile: str

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from swarmbus.kit.model.objects import Node
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.kit.runtime.json_files import read_json_or_none
 from swarmbus.kit.runtime.paths import user_config_dir
@@ -29,7 +30,7 @@ _REMOTE_HOST = re.compile(r"(?!127\.|::1$|localhost\b)(?:[A-Za-z0-9][\w.-]*|(?:[
 """Names and addresses that are safe to pass to ssh, and that can refer to another host."""
 
 
-class KnownCluster(msgspec.Struct, frozen=True, kw_only=True):
+class KnownCluster(FrozenStruct):
     """The identity and managers of a context's cluster."""
 
     address: str

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from typing import Final
 
-from msgspec import Struct
-
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_leader_node, is_node_ready
 from swarmbus.kit.model.objects import Node, format_node_name
 from swarmbus.kit.model.previous_release.wire_names import VERSION_CAPABILITIES
 from swarmbus.kit.model.states import Reachability, Role
 from swarmbus.kit.model.status.node_status_messages import format_node_state
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.provision.install_archive import TargetPlatform, find_platform_blocker, find_unsupported_reason
 from swarmbus.operations.ssh.command import PYTHON_MIN
 
@@ -21,7 +20,7 @@ _FORMER_DEPENDENCIES: Final = frozenset({"backports-zstd"})
 """The compiled packages that only 0.5.0 needs."""
 
 
-class RunningNode(Struct, frozen=True, kw_only=True):
+class RunningNode(FrozenStruct):
     """A running node, as discovered on its host. See ``remote_upgrade.describe_running_node``."""
 
     python: str
@@ -80,7 +79,7 @@ class RunningNode(Struct, frozen=True, kw_only=True):
         return self.system._replace(python=(major, minor))
 
 
-class TargetRelease(Struct, frozen=True, kw_only=True):
+class TargetRelease(FrozenStruct):
     """The release to upgrade to."""
 
     digest: str

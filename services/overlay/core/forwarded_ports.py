@@ -17,14 +17,13 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address, ip_network
 
-from msgspec import Struct
-
 from swarmbus.kit.messages.overlay import NAMESPACE_ADDRESS_RANGE, OverlayNetwork, OverlayNode, OverlayTask, SubnetPlan
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.model.networking.subnets import subnets_overlap
+from swarmbus.kit.model.value import FrozenStruct
 
 
-class ForwardedPort(Struct, frozen=True, kw_only=True):
+class ForwardedPort(FrozenStruct):
     """The destination to which the overlay namespace forwards a connection from another node's gateway."""
 
     address: str

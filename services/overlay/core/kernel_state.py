@@ -14,11 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from msgspec import Struct, field
+from msgspec import field
 from msgspec.structs import replace
 
 from swarmbus.kit.messages.overlay import OverlayNetwork, OverlayNode, OverlayService, OverlayTask
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.overlay.core.forwarded_ports import ForwardedPort, compute_forwarded_ports, usable_namespace_addresses
 
 TUNNEL = "tunnel"
@@ -60,7 +61,7 @@ def is_remote_route(device: str) -> bool:
     return device.partition(" ")[0] in {TUNNEL, PLAIN}
 
 
-class KernelState(Struct, frozen=True, kw_only=True):
+class KernelState(FrozenStruct):
     networks: Mapping[NetworkId, OverlayNetwork] = field(default_factory=dict)
     routes: Mapping[str, str] = field(default_factory=dict)
     """Maps a task's address to the device that it is routed through, or to an ``format_unencrypted_route`` target."""
@@ -90,7 +91,7 @@ class KernelState(Struct, frozen=True, kw_only=True):
         return not all(map(is_remote_route, self.routes.values()))
 
 
-class KernelStateDiff(Struct, frozen=True, kw_only=True):
+class KernelStateDiff(FrozenStruct):
     """The changes from one state to another. The fields are in the order in which they must be applied."""
 
     new_networks: tuple[OverlayNetwork, ...] = ()
@@ -172,7 +173,7 @@ def _find_rerouted_addresses(held: KernelState, wanted: KernelState) -> Iterable
             yield virtual
 
 
-class LocalTask(Struct, frozen=True, kw_only=True):
+class LocalTask(FrozenStruct):
     """A local task and its addresses, as reported by the agent."""
 
     networks: Mapping[NetworkId, tuple[str, ...]]

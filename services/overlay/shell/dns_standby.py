@@ -28,6 +28,7 @@ import msgspec
 from swarmbus.kit import portable
 from swarmbus.kit.messages.overlay import JoinNetworks, OverlayTable
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.host.overlay_support import overlay_namespace_path
 from swarmbus.kit.runtime.ids import create_system_rng
 from swarmbus.kit.runtime.tasks import TaskOwner
@@ -40,7 +41,7 @@ _POLL_INTERVAL_S = 0.1
 _CONTROL_SOCKET = "dns.sock"
 
 
-class StandbyState(msgspec.Struct, frozen=True, kw_only=True):
+class StandbyState(FrozenStruct):
     node_id: NodeId
     table: OverlayTable
     tasks: tuple[JoinNetworks, ...]

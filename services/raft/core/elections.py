@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from msgspec import Struct, field
 
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.raft.core.messages import PreVoteRequest, VoteRequest
 from swarmbus.raft.core.stale_state_detection import ReportedState, VoteTally
 
@@ -26,7 +27,7 @@ DEFERRAL = 0.4
 """The fraction of the shortest election timeout during which a member doesn't campaign after granting a pre-vote."""
 
 
-class VoterState(Struct, frozen=True, kw_only=True):
+class VoterState(FrozenStruct):
     """The local Raft state against which a member evaluates a vote or pre-vote request."""
 
     term: int

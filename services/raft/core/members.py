@@ -25,7 +25,7 @@ The oldest are evicted first.
 """
 
 
-class MemberRecord(Value, frozen=True, kw_only=True):
+class MemberRecord(Value):
     """The information that other members need to connect to a member."""
 
     node_id: NodeId
@@ -61,14 +61,14 @@ class MembershipChangeKind(StrEnum):
     """Removes all other members. This is the first entry of a forced new cluster."""
 
 
-class MembershipChange(Value, frozen=True, kw_only=True):
+class MembershipChange(Value):
     kind: MembershipChangeKind
     member: MemberRecord
     is_counted: bool = False
     """Whether this adds to ``forced_count``. An earlier release's entry must not, as some managers have compacted it."""
 
 
-class MembershipConfiguration(Value, frozen=True, kw_only=True):
+class MembershipConfiguration(Value):
     members: dict[NodeId, MemberRecord] = {}
     removed: dict[NodeId, MemberRecord] = {}
     forced_count: int = 0

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from msgspec import Struct, field
 
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.raft.core.members import quorum_size
 
 ReadCallback = Callable[[int | None], None]
@@ -36,7 +37,7 @@ class _ReadIndexRound(Struct):
     confirmed_by: set[NodeId] = field(default_factory=set)
 
 
-class LeaderState(Struct, frozen=True, kw_only=True):
+class LeaderState(FrozenStruct):
     """A member's leadership state. ``term`` is None if the member isn't the leader."""
 
     term: int | None

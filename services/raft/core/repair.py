@@ -11,9 +11,8 @@ skips the entries that the log already has, and truncates the log only if the te
 
 from __future__ import annotations
 
-from msgspec import Struct
-
 from swarmbus.kit.errors import DataLoss
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.raft.core.entries import Entry, InMemoryLog
 from swarmbus.raft.core.messages import Append, extract_log_entries
 
@@ -27,7 +26,7 @@ them.
 """
 
 
-class SanitizedAppend(Struct, frozen=True, kw_only=True):
+class SanitizedAppend(FrozenStruct):
     """An append that is safe to pass to pysyncobj."""
 
     prev_index: int

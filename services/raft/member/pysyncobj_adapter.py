@@ -22,7 +22,6 @@ from typing import Any, Protocol
 from zlib import crc32
 
 import pysyncobj.syncobj
-from msgspec import Struct
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.config import SERIALIZER_STATE
 from pysyncobj.journal import Journal
@@ -31,6 +30,7 @@ from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
 from swarmbus.kit.model.ids import NodeId
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.clock import SystemClock
 from swarmbus.raft.core.entries import Entry
 from swarmbus.raft.core.members import quorum_size
@@ -93,7 +93,7 @@ IDLE_HEARTBEAT_FACTOR = 8
 """An idle leader's heartbeat interval is this many times the normal interval."""
 
 
-class RaftTimeouts(Struct, frozen=True, kw_only=True):
+class RaftTimeouts(FrozenStruct):
     """The library's timeouts and the intervals that are derived from them, in seconds."""
 
     election_timeout_min_s: float

@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import msgspec
-
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.encrypted_key_file import decrypt_keys, is_encrypted, parse_plaintext_keys
 from swarmbus.kit.runtime.files import DurableFileSystem
 from swarmbus.kit.state.packed_task_writes import decode_packed_tasks
@@ -26,7 +25,7 @@ from swarmbus.raft.shell.snapshots import SUFFIX
 ATTEMPTS_MAX = 5
 
 
-class MemberAddress(msgspec.Struct, frozen=True, kw_only=True):
+class MemberAddress(FrozenStruct):
     node_id: str
     raft_addr: str
 
@@ -34,7 +33,7 @@ class MemberAddress(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.node_id} at {self.raft_addr}"
 
 
-class MemberLogPosition(msgspec.Struct, frozen=True, kw_only=True):
+class MemberLogPosition(FrozenStruct):
     """A member's log position, determined from its files alone.
 
     The member with the greatest ``(forced_count, last_term, last_index)`` is the most up to date (Raft §5.4.1).
@@ -63,7 +62,7 @@ class MemberLogPosition(msgspec.Struct, frozen=True, kw_only=True):
     """The number of forced new clusters in the log. A log with fewer belongs to a cluster that was replaced."""
 
 
-class EntrySummary(msgspec.Struct, frozen=True, kw_only=True):
+class EntrySummary(FrozenStruct):
     index: int
     term: int
     kind: str
@@ -71,7 +70,7 @@ class EntrySummary(msgspec.Struct, frozen=True, kw_only=True):
     what: tuple[str, ...]
 
 
-class SnapshotSummary(msgspec.Struct, frozen=True, kw_only=True):
+class SnapshotSummary(FrozenStruct):
     index: int
     term: int
     version: int

@@ -5,15 +5,14 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-import msgspec
-
 from swarmbus.kit.errors import FailedPrecondition
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.raft.core.members import quorum_size
 from swarmbus.raft.shell.inspection import MemberAddress, MemberLogPosition
 from swarmbus.raft.shell.recovery import FORCED
 
 
-class QuorumRecoveryAdvice(msgspec.Struct, frozen=True, kw_only=True):
+class QuorumRecoveryAdvice(FrozenStruct):
     go_on_with: MemberAddress
     state_dir: str
     was_forced: bool

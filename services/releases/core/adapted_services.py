@@ -40,7 +40,7 @@ from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 _RECOVERED_LABEL = "recovered-from-backups"
 
 
-class Note(Value, frozen=True, kw_only=True):
+class Note(Value):
     """A difference between the recovered cluster and the lost one."""
 
     text: str

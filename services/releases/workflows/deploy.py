@@ -42,7 +42,7 @@ from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 AS_BEFORE = "as-before"
 
 
-class DeployChange(Value, frozen=True, kw_only=True):
+class DeployChange(Value):
     """One object that a deployment changes."""
 
     action: str
@@ -52,7 +52,7 @@ class DeployChange(Value, frozen=True, kw_only=True):
     name: str
 
 
-class DeployResult(Value, frozen=True, kw_only=True):
+class DeployResult(Value):
     """The result of ``deploy_stack`` or ``deploy_directory``."""
 
     stack: str

@@ -22,7 +22,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.spec.stack.secrets_configs import StackSecretOrConfig
 
 
-class ObjectDeployStep(Value, frozen=True, kw_only=True):
+class ObjectDeployStep(Value):
     verb: str
     """One of create, rotate, update (labels only), leave, or remove."""
     noun: str

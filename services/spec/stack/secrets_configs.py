@@ -34,7 +34,7 @@ USE_KEYS = ("source", "target", "uid", "gid", "mode")
 GOLANG = "golang"
 
 
-class StackSecretOrConfig(Value, frozen=True, kw_only=True):
+class StackSecretOrConfig(Value):
     """A secret or config that is defined in a stack file."""
 
     noun: str

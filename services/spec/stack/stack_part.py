@@ -6,17 +6,16 @@ from collections.abc import Callable, Collection, Iterable
 from functools import cache
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
-from msgspec import Struct
-
 from swarmbus.kit.features import FeaturePart, load_parts
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.value import FrozenStruct
 
 if TYPE_CHECKING:
     from swarmbus.spec.stack.secret_changes import ObjectDeployStep
     from swarmbus.spec.stack.yaml_nodes import YamlElement
 
 
-class ServiceProvider(Struct, frozen=True, kw_only=True):
+class ServiceProvider(FrozenStruct):
     """A key that makes an entry under ``services`` an object that a feature provides, instead of a service.
 
     The core reads only the entry's ``profiles`` and ``extends``. ``depends_on`` attaches other services to the object.
@@ -35,7 +34,7 @@ class ServiceProvider(Struct, frozen=True, kw_only=True):
     """The name of the module that creates the databases that an application lacks, if these objects are databases."""
 
 
-class ProvidedService(Struct, frozen=True, kw_only=True):
+class ProvidedService(FrozenStruct):
     """An entry that has the key of a ``ServiceProvider``."""
 
     noun: str
@@ -46,7 +45,7 @@ class ProvidedService(Struct, frozen=True, kw_only=True):
     """False if the entry is in a profile that isn't enabled."""
 
 
-class VolumeExtension(Struct, frozen=True, kw_only=True):
+class VolumeExtension(FrozenStruct):
     """A key of a top-level volume, which adds steps to a deployment. They run after the services are changed."""
 
     key: str

@@ -6,14 +6,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from msgspec import Struct
-
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.spec.stack.mounts import StackVolume
 from swarmbus.spec.stack.networks import StackNetwork
 from swarmbus.spec.stack.secrets_configs import StackSecretOrConfig
 
 
-class TopLevelObjects(Struct, frozen=True, kw_only=True):
+class TopLevelObjects(FrozenStruct):
     volumes: Mapping[str, StackVolume]
     secrets: Mapping[str, StackSecretOrConfig]
     configs: Mapping[str, StackSecretOrConfig]

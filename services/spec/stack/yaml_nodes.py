@@ -11,9 +11,10 @@ from io import StringIO
 from typing import TYPE_CHECKING
 
 import yaml
-from msgspec import Struct, field
+from msgspec import field
 
 from swarmbus.kit.errors import InvalidArgument, PermissionDenied
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.spec.error_collector import ErrorCollector, Parse
 from swarmbus.spec.stack.file_reader import FileReader
 from swarmbus.spec.stack.interpolation import Substitution, UnsetVariables, interpolate
@@ -55,7 +56,7 @@ _VARIABLE_ENTRY = re.compile(r"\.(?:environment|args)[.\[]|^x-")
 """Matches the key path of a variable's value. Top-level extension keys often hold variables for several services."""
 
 
-class Project(Struct, frozen=True, kw_only=True):
+class Project(FrozenStruct):
     """The variables and the directory of a file that is included or extended."""
 
     environment: Mapping[str, str]
@@ -90,7 +91,7 @@ def _set_project(node: yaml.Node, project: Project) -> None:
             _set_project(child[1] if isinstance(node, yaml.MappingNode) else child, project)
 
 
-class StackParseContext(Struct, frozen=True, kw_only=True):
+class StackParseContext(FrozenStruct):
     """Parsing state that the elements of all files share."""
 
     reading: ErrorCollector
@@ -110,7 +111,7 @@ class StackParseContext(Struct, frozen=True, kw_only=True):
     """The scalars that errors must not quote, by location."""
 
 
-class YamlElement(Struct, frozen=True, kw_only=True):
+class YamlElement(FrozenStruct):
     stack: StackParseContext
     node: yaml.Node
     path: str

@@ -11,10 +11,9 @@ from __future__ import annotations
 import random
 from enum import StrEnum
 
-from msgspec import Struct
-
 from swarmbus.kit.lifecycle.exit_codes import ExitCode
 from swarmbus.kit.model.backoff import back_off_s
+from swarmbus.kit.model.value import FrozenStruct
 
 BACK_OFF_FIRST_S = 0.1
 BACK_OFF_MAX_S = 15.0
@@ -53,31 +52,31 @@ class ChildState(StrEnum):
 # -- events
 
 
-class StartRequested(Struct, frozen=True, kw_only=True):
+class StartRequested(FrozenStruct):
     """Run the child."""
 
 
-class ChildReady(Struct, frozen=True, kw_only=True):
+class ChildReady(FrozenStruct):
     """The child reported that it is ready."""
 
 
-class ChildDisconnected(Struct, frozen=True, kw_only=True):
+class ChildDisconnected(FrozenStruct):
     """The child's connection was lost, because the child is exiting or has stopped responding."""
 
 
-class ChildExited(Struct, frozen=True, kw_only=True):
+class ChildExited(FrozenStruct):
     """The process exited. ``code`` is its exit code, or the negated number of the signal that killed it."""
 
     code: int
 
 
-class StopRequested(Struct, frozen=True, kw_only=True):
+class StopRequested(FrozenStruct):
     """Stop the child. With ``force``, kill it immediately."""
 
     force: bool = False
 
 
-class TimerExpired(Struct, frozen=True, kw_only=True):
+class TimerExpired(FrozenStruct):
     """The deadline passed."""
 
 
@@ -86,19 +85,19 @@ ChildEvent = StartRequested | ChildReady | ChildDisconnected | ChildExited | Sto
 # -- actions
 
 
-class SpawnAction(Struct, frozen=True, kw_only=True):
+class SpawnAction(FrozenStruct):
     """Start the process."""
 
 
-class TerminateAction(Struct, frozen=True, kw_only=True):
+class TerminateAction(FrozenStruct):
     """Send SIGTERM."""
 
 
-class KillAction(Struct, frozen=True, kw_only=True):
+class KillAction(FrozenStruct):
     """Send SIGKILL."""
 
 
-class LogExitAction(Struct, frozen=True, kw_only=True):
+class LogExitAction(FrozenStruct):
     """Log an unexpected exit."""
 
     event: str
@@ -106,7 +105,7 @@ class LogExitAction(Struct, frozen=True, kw_only=True):
     restart_in_s: float
 
 
-class FailNodeAction(Struct, frozen=True, kw_only=True):
+class FailNodeAction(FrozenStruct):
     """Stop the node with this reason, because a restart can't help."""
 
     code: ExitCode

@@ -7,10 +7,10 @@ Invariants: existing files are used, completed, or rejected with a reason. They 
 
 from __future__ import annotations
 
-from msgspec import Struct
+from swarmbus.kit.model.value import FrozenStruct
 
 
-class ExistingStateFiles(Struct, frozen=True, kw_only=True):
+class ExistingStateFiles(FrozenStruct):
     root_certificate: bool = False
     root_key: bool = False
     node_certificate: bool = False
@@ -23,25 +23,25 @@ class ExistingStateFiles(Struct, frozen=True, kw_only=True):
     """The digests of the cluster's previous root certificates. An older join token can refer to one of them."""
 
 
-class LoadIdentityPlan(Struct, frozen=True, kw_only=True):
+class LoadIdentityPlan(FrozenStruct):
     """Use the identity on disk."""
 
 
-class BootstrapClusterPlan(Struct, frozen=True, kw_only=True):
+class BootstrapClusterPlan(FrozenStruct):
     """Bootstrap a new cluster on this node."""
 
 
-class JoinClusterPlan(Struct, frozen=True, kw_only=True):
+class JoinClusterPlan(FrozenStruct):
     """Join the cluster that the token identifies."""
 
 
-class RejectStartupPlan(Struct, frozen=True, kw_only=True):
+class RejectStartupPlan(FrozenStruct):
     """Report an error without changing anything."""
 
     reason: str
 
 
-class RequireJoinTokenPlan(Struct, frozen=True, kw_only=True):
+class RequireJoinTokenPlan(FrozenStruct):
     """Change nothing, because the user specified a manager to join but no token."""
 
 
@@ -98,7 +98,7 @@ def choose_identity_source(found: ExistingStateFiles, *, token_digest: str, has_
     return RequireJoinTokenPlan() if has_join_addr else BootstrapClusterPlan()
 
 
-class NodeHistory(Struct, frozen=True, kw_only=True):
+class NodeHistory(FrozenStruct):
     """The evidence of whether a state directory without a node is new, or has lost its node."""
 
     state_dir: str

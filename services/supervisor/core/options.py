@@ -12,9 +12,9 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 
-from msgspec import Struct
 from msgspec.structs import replace
 
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.supervisor.config import StoredOptions
 
 ONE_TIME = frozenset(
@@ -38,7 +38,7 @@ UNIT_REQUEST = (ONE_TIME - {"external_ca", "reset_options"}) | {"join_addr"}
 OPTIONAL_LISTENERS = ("listen_http", "listen_metrics", "listen_debug", "listen_discovery", "listen_dns")
 
 
-class OptionSources(Struct, frozen=True, kw_only=True):
+class OptionSources(FrozenStruct):
     """The options from each source, by name, in the text form of environment variables."""
 
     given: Mapping[str, str]
@@ -55,7 +55,7 @@ class OptionSources(Struct, frozen=True, kw_only=True):
     has_joined_cluster: bool = False
 
 
-class OptionPlan(Struct, frozen=True, kw_only=True):
+class OptionPlan(FrozenStruct):
     inherited: dict[str, str]
     """The options that apply in addition to the given ones."""
     to_store: StoredOptions

@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import random
 
-from msgspec import Struct
-
 from swarmbus.kit.model.states import Role
+from swarmbus.kit.model.value import FrozenStruct
 
 EARLIEST, LATEST = 0.5, 0.8
 """The fractions of a certificate's lifetime between which it is renewed."""
@@ -24,7 +23,7 @@ ROUTINE_FIRST_S, ROUTINE_MAX_S = 5.0, 3600.0
 """The retry backoff while the old certificate is still valid."""
 
 
-class CurrentCertificate(Struct, frozen=True, kw_only=True):
+class CurrentCertificate(FrozenStruct):
     role: Role
     not_before: float
     not_after: float

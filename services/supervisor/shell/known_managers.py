@@ -15,17 +15,18 @@ from swarmbus.kit.errors import DataLoss
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.route_costs import MESH_PORT
 from swarmbus.kit.model.objects import ManagerPeer
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.runtime.files import write_atomic
 from swarmbus.supervisor.config import NodeSettings
 
 
-class _StoredManagerPeer(msgspec.Struct, frozen=True, kw_only=True):
+class _StoredManagerPeer(FrozenStruct):
     node_id: NodeId
     addr: str
     certificate: str
 
 
-class _StateFile(msgspec.Struct, frozen=True, kw_only=True):
+class _StateFile(FrozenStruct):
     managers: tuple[_StoredManagerPeer, ...] = ()
     mesh_port: int = 0
     """The default port for connections from other nodes' gateways, or 0 for any free port.

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
-from msgspec import Struct
-
 from swarmbus.kit.messages.volumes import BACKUPS_UNUSABLE, LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret
@@ -23,12 +21,13 @@ from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, WA
 from swarmbus.kit.model.status.issues import Issue, summarize_issues
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, is_background_copy
 from swarmbus.kit.model.task_declarations import VolumeTask
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task, find_system_volume, is_system_volume
 from swarmbus.spec.json import Json
 from swarmbus.web.core.times import sanitize_timestamp
 
 
-class StorageObjects(Struct, frozen=True, kw_only=True):
+class StorageObjects(FrozenStruct):
     """The volumes, secrets, configs, and certificate orders from which the dashboard's storage view is built."""
 
     local: tuple[LocalVolumeEntry, ...] = ()

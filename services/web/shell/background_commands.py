@@ -61,7 +61,7 @@ class CommandState(StrEnum):
 _STATES: Final = {OperationState.SUCCEEDED: CommandState.SUCCEEDED, OperationState.FAILED: CommandState.FAILED}
 
 
-class CommandRequest(Value, frozen=True, kw_only=True):
+class CommandRequest(Value):
     title: str
     arguments: tuple[str, ...]
     """The equivalent arguments of ``swarmctl``. The page shows them, so they must not contain a secret."""

@@ -50,7 +50,7 @@ from swarmbus.web.shell.web_part import Route
 _TARGET_STATES: Final = frozenset({ReleaseState.SUCCEEDED, ReleaseState.SUPERSEDED})
 
 
-class _StackRequest(Value, frozen=True, kw_only=True):
+class _StackRequest(Value):
     stack: str = ""
     prune: bool = False
     drop_settings: bool = False
@@ -67,7 +67,7 @@ class _StackRequest(Value, frozen=True, kw_only=True):
         return tuple(flag for flag, is_set in flags.items() if is_set)
 
 
-class _DeployRequest(_StackRequest, frozen=True, kw_only=True):
+class _DeployRequest(_StackRequest):
     file: str = ""
     keep_images: bool = False
     """Whether a service keeps its digest if the file doesn't change its tag."""
@@ -78,7 +78,7 @@ class _DeployRequest(_StackRequest, frozen=True, kw_only=True):
         return ("--no-environment", "--compose-file", "-", *self.flags, *images, self.stack)
 
 
-class _RollbackRequest(_StackRequest, frozen=True, kw_only=True):
+class _RollbackRequest(_StackRequest):
     to: int
     restore_volumes: bool = False
 

@@ -46,7 +46,7 @@ from tests.support.waiting import eventually
 __all__ = ["run"]
 
 
-class Request(Value, frozen=True):
+class Request(Value, kw_only=False):
     name: str = "blog_db"
     timeout_s: float = 600.0
     forward_only: bool = False

@@ -8,17 +8,16 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from msgspec import Struct
-
 from swarmbus.kit.messages.service_load import MetricValue
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.view import StoreView
 
 ERROR_LENGTH_MAX: Final = 300
 
 
-class MetricReading(Struct, frozen=True, kw_only=True):
+class MetricReading(FrozenStruct):
     value: float = 0.0
     problem: str = ""
     """Why the metric has no current value, as a clause that follows its name. Empty if ``value`` is valid."""

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from math import inf
 
-from msgspec import Struct
-
 from swarmbus.dispatcher.core.autoscaling.law import STABLE_S
 from swarmbus.dispatcher.core.autoscaling.measurements import (
     INTERVAL_MAX_S,
@@ -24,10 +22,11 @@ from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.liveness import is_node_ready, is_node_up, is_task_active
 from swarmbus.kit.model.objects import Node, Task, format_node_name
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.constraints import parse_constraints, satisfies_all_constraints
 
 
-class ReportGap(Struct, frozen=True, kw_only=True):
+class ReportGap(FrozenStruct):
     cause: str
     """A clause that names the node."""
     restarts_delay: bool

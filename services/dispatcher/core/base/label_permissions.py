@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import StrEnum
 
-from msgspec import Struct
-
 from swarmbus.kit.model.specs import Annotations
+from swarmbus.kit.model.value import FrozenStruct
 
 
 class LabeledObjectType(StrEnum):
@@ -21,7 +20,7 @@ class LabeledObjectType(StrEnum):
     NETWORK = "network"
 
 
-class LabelPermissions(Struct, frozen=True, kw_only=True):
+class LabelPermissions(FrozenStruct):
     """An operator's permissions for a label. By default, there are none."""
 
     set_on: tuple[LabeledObjectType, ...] = ()

@@ -16,7 +16,7 @@ ENVELOPE_BYTES = 4096
 """The maximum size of a transaction, excluding its objects."""
 
 
-class RequestResult(Value, frozen=True, kw_only=True):
+class RequestResult(Value):
     """The writes of one transaction, and the requested object as it will be after they are committed."""
 
     ops: tuple[Op, ...] = ()

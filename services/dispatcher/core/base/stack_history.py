@@ -9,7 +9,6 @@ from functools import lru_cache, partial
 from typing import NamedTuple
 
 import msgspec
-from msgspec import Struct
 
 from swarmbus.kit.model.objects import Config, Resource, Secret, Service, get_stack_name
 from swarmbus.kit.model.releases.records import (
@@ -24,6 +23,7 @@ from swarmbus.kit.model.releases.records import (
 )
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import Protocol
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.traffic_holds import TrafficHold
 from swarmbus.kit.state.view import StoreView
@@ -32,7 +32,7 @@ PortKey = tuple[str, Protocol, int, int]
 """The name, protocol, target, and slot that identify a port of a service."""
 
 
-class RemovedService(Struct, frozen=True, kw_only=True):
+class RemovedService(FrozenStruct):
     """A service that an admin's deployment removes, and that its rollback may create again."""
 
     spec: ServiceSpec

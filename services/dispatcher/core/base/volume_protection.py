@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from msgspec import Struct
-
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.volumes import LocalVolumeEntry, VolumeProblem
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.status.remedy import Remedy
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.view import StoreView
 
 
-class Recovery(Struct, frozen=True, kw_only=True):
+class Recovery(FrozenStruct):
     """Whether a protected volume can be restored."""
 
     job_name: str
@@ -22,7 +21,7 @@ class Recovery(Struct, frozen=True, kw_only=True):
     is_unreachable: bool
 
 
-class VolumeOwner(Struct, frozen=True, kw_only=True):
+class VolumeOwner(FrozenStruct):
     """Describes a local volume that a feature recovers in its own way, instead of with ``volume restore``."""
 
     remedy: Remedy
@@ -33,7 +32,7 @@ class VolumeOwner(Struct, frozen=True, kw_only=True):
     """Whether other running tasks have the current data, so that an old copy of this volume is of no use."""
 
 
-class VolumeProtection(Struct, frozen=True, kw_only=True):
+class VolumeProtection(FrozenStruct):
     """The state of the backups. The defaults describe a cluster without any."""
 
     add_status: Callable[[StoreView, Iterable[LocalVolumeEntry]], Iterable[LocalVolumeEntry]] = lambda view, each: each

@@ -50,7 +50,7 @@ REMOVALS_MAX: Final = 20
 """The number of expired records that one request removes."""
 
 
-class ReleasedPort(Value, frozen=True, kw_only=True):
+class ReleasedPort(Value):
     stack: str
     service: str
     repository: str

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from math import ceil
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.autoscaling.loop import AutoscaleLoop
@@ -31,6 +30,7 @@ from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, get
 from swarmbus.kit.model.syntax.scaling_syntax import format_replica_range, format_target_value
 from swarmbus.kit.model.syntax.time_format import format_age, format_time_ago
 from swarmbus.kit.model.text import format_count
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.scaling import CPU, get_desired_replicas, with_replica_range
 from swarmbus.kit.state.transaction_checks import is_being_updated
@@ -42,7 +42,7 @@ WAKE_FAILURE_S: Final = 600.0
 """A failed wake is reported for this long, unless a task starts or a request succeeds."""
 
 
-class ScalingProblem(Struct, frozen=True, kw_only=True):
+class ScalingProblem(FrozenStruct):
     name: str
     """Identifies the problem among those of its service."""
     severity: str

@@ -14,8 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable
 
-from msgspec import Struct
-
 from swarmbus.dispatcher.core.base.object_lookup import format_node_reference
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.scheduler.node_index import filters
@@ -46,6 +44,7 @@ from swarmbus.kit.model.states import Availability
 from swarmbus.kit.model.status.issues import NearestMiss, PlacementFailure
 from swarmbus.kit.model.status.node_status_messages import format_node_state
 from swarmbus.kit.model.status.remedy import Remedy, host_command, join_remedies, suggest, swarmctl
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.constraints import SELECT_NODES_HINT
 from swarmbus.kit.state.view import get_node_name
 
@@ -53,7 +52,7 @@ GIB = 1 << 30
 _OUTAGE_FILTERS = frozenset({filters.filter_ready_nodes, filters.filter_by_running_engine})
 
 
-class PlacementResult(Struct, frozen=True, kw_only=True):
+class PlacementResult(FrozenStruct):
     """The result of running the scheduler's filters for a task."""
 
     rejections: tuple[PlacementFailure, ...] = ()

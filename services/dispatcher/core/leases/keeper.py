@@ -50,6 +50,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_task_active, is_task_on_node
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.token_bucket import TokenBucket
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.leases import (
     LISTED_TASKS_MAX,
     LeaseAction,
@@ -77,7 +78,7 @@ WRITE_UNIT_BYTES: Final = 8 << 10
 """A larger record makes a request count as several. No limit is shared, so a flood can't delay another service."""
 
 
-class LeaseCall(Struct, frozen=True, kw_only=True):
+class LeaseCall(FrozenStruct):
     node_id: NodeId
     """The authenticated caller."""
     task_id: TaskId
@@ -85,7 +86,7 @@ class LeaseCall(Struct, frozen=True, kw_only=True):
     release_ticket: str = ""
 
 
-class LeaseDecision(Struct, frozen=True, kw_only=True):
+class LeaseDecision(FrozenStruct):
     """Commit ``ops``, if any, and then send ``reply``. After a conflict, or without a reply, decide again."""
 
     ops: tuple[Op, ...] = ()
@@ -103,12 +104,12 @@ class _Timer(Struct, kw_only=True):
         return f"{self.id}/{self.renewals}"
 
 
-class _Note(Struct, frozen=True, kw_only=True):
+class _Note(FrozenStruct):
     text: str | None
     last_request_at: float
 
 
-class _Caller(Struct, frozen=True, kw_only=True):
+class _Caller(FrozenStruct):
     service: Service
     task: Task
     duration_s: float

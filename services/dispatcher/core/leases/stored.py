@@ -22,7 +22,7 @@ from swarmbus.kit.model.workloads.leases import get_lease_duration_s, get_lease_
 from swarmbus.kit.state.view import StoreView
 
 
-class StoredLease(Value, frozen=True, kw_only=True):
+class StoredLease(Value):
     service_name: str = ""
     """In lowercase. A new service with this name waits for the holder of a removed one."""
     scope: str | None = ""

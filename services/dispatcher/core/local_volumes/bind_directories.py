@@ -49,7 +49,7 @@ REMOVED_SERVICES_MAX: Final = 200
 _USE_LENGTH: Final = 150
 
 
-class DirectoryUse(Value, frozen=True, kw_only=True):
+class DirectoryUse(Value):
     """The place where a service last ran with a directory."""
 
     node_id: NodeId

@@ -18,7 +18,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.view import get_task_node, get_task_spec
 
 
-class VolumePlacement(Value, frozen=True, kw_only=True):
+class VolumePlacement(Value):
     """The node that a task's volumes require."""
 
     node_id: NodeId | None = None

@@ -27,7 +27,7 @@ from swarmbus.kit.state.view import StoreView
 _KEY: Final = "cluster"
 
 
-class RestoredHosts(Value, frozen=True, kw_only=True):
+class RestoredHosts(Value):
     absent: tuple[NodeId, ...] = ()
     """The former nodes whose hosts haven't rejoined, including those that were removed since."""
     abandoned: tuple[VolumeKey, ...] = ()

@@ -28,6 +28,7 @@ from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_task_active
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.states import NodeState, TaskState
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.task_reports import (
     InvalidStatusReport,
     get_status_command,
@@ -41,7 +42,7 @@ FAILING, STALE = ":failing", ":stale"
 """The keys in ``ReceivedResult.since`` that aren't warnings. No warning's code has a colon."""
 
 
-class ReceivedResult(Struct, frozen=True, kw_only=True):
+class ReceivedResult(FrozenStruct):
     result: StatusResult
     written_at: float
     """When the report was written, by the leader's clock."""

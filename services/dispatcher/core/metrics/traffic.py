@@ -16,6 +16,7 @@ from msgspec import Struct, field
 from swarmbus.kit.messages.service_load import ServiceTraffic
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.view import StoreView
 
 POINT_S = 10.0
@@ -27,7 +28,7 @@ ERRORS_MIN = 5
 """A service with fewer server errors in the window isn't failing, however few requests it had."""
 
 
-class ServerErrors(Struct, frozen=True, kw_only=True):
+class ServerErrors(FrozenStruct):
     """The recent responses of a service that returns mostly 5xx statuses."""
 
     responses: int

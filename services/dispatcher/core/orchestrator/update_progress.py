@@ -12,7 +12,6 @@ from bisect import bisect_left, insort
 from collections.abc import Collection, Iterable, Iterator
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.local_volumes.affinity import find_pinned_node
@@ -39,6 +38,7 @@ from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task
 from swarmbus.kit.model.specs import UpdateConfig, is_global
 from swarmbus.kit.model.states import Availability, NodeState, TaskState, UpdateState
 from swarmbus.kit.model.status.status_reasons import lacked_disk_space
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.completion import (
     Completion,
     get_completion,
@@ -50,7 +50,7 @@ from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
 from swarmbus.kit.state.view import get_task_node, get_task_spec
 
 
-class SlotProgress(Struct, frozen=True, kw_only=True):
+class SlotProgress(FrozenStruct):
     """The update state of one slot."""
 
     is_todo: bool = False

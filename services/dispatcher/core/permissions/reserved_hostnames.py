@@ -29,7 +29,7 @@ from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
 
 
-class Reservation(Value, frozen=True, kw_only=True):
+class Reservation(Value):
     is_served: bool = False
     ports: tuple[int, ...] = ()
     """The ports that serve the hostname."""

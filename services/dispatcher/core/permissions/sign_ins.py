@@ -61,7 +61,7 @@ _INVALID_LINK: Final = (
 )
 
 
-class Requester(Value, frozen=True, kw_only=True):
+class Requester(Value):
     """The caller of a request. Without a user, it is a node's control socket."""
 
     user: User | None = None

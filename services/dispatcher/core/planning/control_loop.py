@@ -67,7 +67,7 @@ class PlannerView(StoreView, Protocol):
         """Return whether any service publishes this port."""
 
 
-class AtomicWriteStep(Value, frozen=True, kw_only=True):
+class AtomicWriteStep(Value):
     """Writes that must be applied atomically.
 
     If they aren't applied, ``key`` is added to the loop's work queue again.
@@ -78,7 +78,7 @@ class AtomicWriteStep(Value, frozen=True, kw_only=True):
     removes: tuple[Object, ...] = ()
 
 
-class IndependentTaskWrites(Value, frozen=True, kw_only=True):
+class IndependentTaskWrites(Value):
     """Task writes that don't need to be applied atomically. If any isn't applied, ``key`` is queued again.
 
     The loop that planned these writes isn't notified of them. It treats them as applied unless they are reverted.
@@ -90,7 +90,7 @@ class IndependentTaskWrites(Value, frozen=True, kw_only=True):
     """Whether the writes only assign a node and one shared status object to stored tasks."""
 
 
-class ReconcilePlan(Value, frozen=True, kw_only=True):
+class ReconcilePlan(Value):
     """The steps to apply now, and the times to plan again."""
 
     steps: Sequence[AtomicWriteStep | IndependentTaskWrites] = ()

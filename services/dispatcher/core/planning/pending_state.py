@@ -39,6 +39,7 @@ from swarmbus.dispatcher.core.planning.transactions import (
 )
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import LocalVolume, Object, Task
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.state import ObjectChangeEvent, StoreState
 from swarmbus.kit.state.tables import TABLE_OF, TYPES, Table, with_meta
 from swarmbus.kit.state.transaction import BYTES_MAX, OPS_MAX, Action, ConflictReason, Op, TxConflict, TxResult
@@ -56,7 +57,7 @@ _GROUP_TASKS_MAX = 64
 """The maximum number of independent task writes in one ``AtomicWriteGroup``."""
 
 
-class TransactionProposal(Struct, frozen=True, kw_only=True):
+class TransactionProposal(FrozenStruct):
     """A transaction to propose. ``number`` identifies it when its result arrives."""
 
     number: int
@@ -86,7 +87,7 @@ class _InFlightTransaction(Struct):
         return [*group.tags for group in self.groups]
 
 
-class FinishedTransaction(Struct, frozen=True, kw_only=True):
+class FinishedTransaction(FrozenStruct):
     """A finished transaction: whether it was applied, and the tags (loop and key) that produced its writes."""
 
     tags: Sequence[object]

@@ -26,7 +26,7 @@ _OP_BYTES_MIN, _OP_BYTES_MAX = 64, 512
 """The minimum and maximum size of a store operation in bytes, excluding the object that it writes."""
 
 
-class RejectedWrite(Value, frozen=True, kw_only=True):
+class RejectedWrite(Value):
     """The reason that an object isn't written."""
 
     message: str

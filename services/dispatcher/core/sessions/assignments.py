@@ -63,7 +63,7 @@ The driver also needs them to unpublish the volume.
 """
 
 
-class _SentTaskState(Value, frozen=True, kw_only=True):
+class _SentTaskState(Value):
     """The mutable fields of a task as last sent to the node, and the objects that the task uses there."""
 
     template: tuple[ServiceId, int]

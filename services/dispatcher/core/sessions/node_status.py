@@ -25,7 +25,7 @@ from swarmbus.kit.state.view import StoreView
 LEADER_CHANGED = "no heartbeat since the leader changed"
 
 
-class NodeUpdate(Value, frozen=True, kw_only=True):
+class NodeUpdate(Value):
     """The latest known status of a node."""
 
     state: NodeState

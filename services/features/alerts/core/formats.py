@@ -14,7 +14,6 @@ from html import escape
 from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.features.alerts.core.notifications import AlertNotification
@@ -25,6 +24,7 @@ from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.model.status.remedy import NO_REMEDY
 from swarmbus.kit.model.syntax.flatten import with_issue_json_keys
 from swarmbus.kit.model.text import truncate
+from swarmbus.kit.model.value import FrozenStruct
 
 SLACK_LENGTH_MAX, DISCORD_LENGTH_MAX, TELEGRAM_LENGTH_MAX = 4000, 2000, 4096
 """The limits on a chat message. They are measured in UTF-16 code units, the strictest way to count characters."""
@@ -48,7 +48,7 @@ _TEST = Issue(kind="test", id="test", name="test", severity="warn", text="this i
 TEST = AlertNotification(firing=(_TEST,))
 
 
-class HttpNotification(Struct, frozen=True, kw_only=True):
+class HttpNotification(FrozenStruct):
     """A notification as an HTTP request body and headers."""
 
     body: bytes

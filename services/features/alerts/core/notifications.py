@@ -23,6 +23,7 @@ from swarmbus.features.alerts.records import Alert, AlertFormat
 from swarmbus.kit.model.backoff import back_off_s
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Issue, get_issue_rank
+from swarmbus.kit.model.value import FrozenStruct
 
 QUIET_S = 60.0
 """An issue that has been absent for this long is resolved. The time doubles with each recurrence."""
@@ -111,7 +112,7 @@ class IssueTracker:
             del self._known[key]
 
 
-class AlertNotification(Struct, frozen=True, kw_only=True):
+class AlertNotification(FrozenStruct):
     """One notification to a receiver, with the most severe issues first."""
 
     firing: tuple[Issue, ...] = ()

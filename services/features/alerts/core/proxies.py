@@ -6,12 +6,11 @@ from contextlib import suppress
 from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit
 
-from msgspec import Struct
-
 from swarmbus.kit.model.networking.ip_addresses import is_loopback_host
+from swarmbus.kit.model.value import FrozenStruct
 
 
-class ProxySettings(Struct, frozen=True, kw_only=True):
+class ProxySettings(FrozenStruct):
     https: str = ""
     http: str = ""
     exceptions: str = ""

@@ -12,7 +12,6 @@ import re
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.features.alerts.core.notifications import AlertNotification
@@ -20,6 +19,7 @@ from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import Issue, order_by_cause
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.text import format_names, truncate
+from swarmbus.kit.model.value import FrozenStruct
 
 DETAILED_ISSUES_MAX = 10
 """Number of issues that one message describes in full. Any others are listed by name."""
@@ -32,7 +32,7 @@ SHORT_TEXT = "the receiver rejected the full notification: run `swarmctl why` fo
 _COLOR = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
-class TextNotification(Struct, frozen=True, kw_only=True):
+class TextNotification(FrozenStruct):
     """A notification as a title and text."""
 
     title: str

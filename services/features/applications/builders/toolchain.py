@@ -17,6 +17,7 @@ from typing import Final
 from msgspec import Struct, field
 
 from swarmbus.features.applications.builders.architectures import TargetArchitectures
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.packages.runtime_request import RuntimeRequest
 
 APP_DIR: Final = "SWARMBUS_APP_DIR"
@@ -62,7 +63,7 @@ class BuildCommand(Struct, frozen=True):
     """A command to try if this one fails or doesn't apply. If both fail, the first failure is reported."""
 
 
-class BuildRequest(RuntimeRequest, frozen=True, kw_only=True):
+class BuildRequest(RuntimeRequest):
     """An application to build."""
 
     directory: Path
@@ -94,7 +95,7 @@ class BuildRequest(RuntimeRequest, frozen=True, kw_only=True):
         return self.env.get(variable, "").lower() not in {"", "0", "false"}
 
 
-class Toolchain(Struct, frozen=True, kw_only=True):
+class Toolchain(FrozenStruct):
     """The runtime, environment, and build commands that one language adds to an application."""
 
     summary: str

@@ -26,7 +26,7 @@ from swarmbus.kit.state.view import StoreView
 _NETWORK: Final = "swarmbus-builds"
 
 
-class BuildClaim(Value, frozen=True, kw_only=True):
+class BuildClaim(Value):
     """The value of a build service's label."""
 
     owner: str

@@ -14,12 +14,13 @@ from msgspec import Struct
 from swarmbus.kit.errors import Problem
 from swarmbus.kit.messages.exec import TaskCall
 from swarmbus.kit.model.specs import Platform
+from swarmbus.kit.model.value import FrozenStruct
 
 VERSION: Final = 1
 """Increase this if a program that ignores a new field would build the wrong image."""
 
 
-class Job(Struct, frozen=True, kw_only=True, tag=True):
+class Job(FrozenStruct, tag=True):
     version: int = VERSION
     source_bytes: int = 0
     memory_bytes: int = 0
@@ -27,7 +28,7 @@ class Job(Struct, frozen=True, kw_only=True, tag=True):
     no_cache: bool = False
 
 
-class SourceJob(Job, frozen=True, kw_only=True):
+class SourceJob(Job):
     """Builds a source directory. Most fields are those of ``BuildRequest`` and ``TargetArchitectures``."""
 
     app: str
@@ -52,7 +53,7 @@ class SourceJob(Job, frozen=True, kw_only=True):
     """
 
 
-class DockerfileJob(Job, frozen=True, kw_only=True):
+class DockerfileJob(Job):
     """Builds a Dockerfile. The source is its context, without the ignored files."""
 
     dockerfile: str
@@ -69,7 +70,7 @@ class LogLine(Struct, frozen=True, tag=True):
     """Whether a build command printed it."""
 
 
-class BuildResult(Struct, frozen=True, kw_only=True, tag=True):
+class BuildResult(FrozenStruct, tag=True):
     """Describes an image. Most fields are those of ``PackagedApp``."""
 
     image_id: Annotated[str, msgspec.Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]

@@ -22,7 +22,7 @@ class BuildKind(StrEnum):
     DOCKERFILE = "dockerfile"
 
 
-class BuildNeeds(Value, frozen=True, kw_only=True):
+class BuildNeeds(Value):
     stack: str
     is_trusted: bool = False
     """Whether no operator may influence the build, which then has its own cache. This requires an admin."""
@@ -39,7 +39,7 @@ class BuildNeeds(Value, frozen=True, kw_only=True):
     """Names of secrets, with or without the stack's prefix. Each is mounted under the name that is given here."""
 
 
-class StartBuildRequest(Value, frozen=True, kw_only=True):
+class StartBuildRequest(Value):
     """Request a build task. The client repeats the request until the task runs, or it loses its place in the queue."""
 
     ticket: Annotated[str, Meta(max_length=64)]
@@ -47,7 +47,7 @@ class StartBuildRequest(Value, frozen=True, kw_only=True):
     needs: BuildNeeds
 
 
-class BuildStatus(Value, frozen=True, kw_only=True):
+class BuildStatus(Value):
     task_id: TaskId | None = None
     """Set once the task is running."""
     node_name: str = ""
@@ -62,7 +62,7 @@ class BuildStatus(Value, frozen=True, kw_only=True):
     """Whether a later attempt can succeed despite ``unsupported`` or ``failure``."""
 
 
-class FinishBuildRequest(Value, frozen=True, kw_only=True):
+class FinishBuildRequest(Value):
     """Remove the caller's build task, or leave the queue. The reply is the build's last status."""
 
     ticket: str
@@ -70,14 +70,14 @@ class FinishBuildRequest(Value, frozen=True, kw_only=True):
     """Whether the program stopped unexpectedly, so that the leader waits briefly for the node to report why."""
 
 
-class StoreImageRequest(Value, frozen=True, kw_only=True):
+class StoreImageRequest(Value):
     """Copy an image from the caller's build task to the image store. The client repeats this until it has a digest."""
 
     ticket: str
     image_id: Annotated[str, Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 
 
-class ImageTransfer(Value, frozen=True, kw_only=True):
+class ImageTransfer(Value):
     """The arguments of the job that copies an image from a build task to a stack's store."""
 
     task_id: TaskId
@@ -87,7 +87,7 @@ class ImageTransfer(Value, frozen=True, kw_only=True):
     """The task's node, unless it runs 0.5.0."""
 
 
-class StoredImage(Value, frozen=True, kw_only=True):
+class StoredImage(Value):
     port: int = 0
     digest: str = ""
     notes: tuple[str, ...] = ()

@@ -11,7 +11,7 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from swarmbus.features.applications.detection.python import (
     HOSTS_VARIABLE,
@@ -25,6 +25,7 @@ from swarmbus.kit.model.releases.records import HintScope, SettingsReport
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, host_script, join_remedies, suggest, swarmctl
 from swarmbus.kit.model.text import parse_assignments
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 
 SERVICES_MAX: Final = 8
@@ -46,7 +47,7 @@ _Change = Annotated[str, Meta(pattern=r"\A(?:key|url|commas|spaces|json|=[A-Za-z
 _Path = Annotated[str, Meta(pattern=r"\A[\w ./:@+-]{0,200}\Z")]
 
 
-class EffectiveSettings(Struct, frozen=True, kw_only=True):
+class EffectiveSettings(FrozenStruct):
     kind: Literal["django", "unloadable", "flask", "other"]
     found: frozenset[_Flag] = frozenset()
     left: frozenset[_Flag] = frozenset()

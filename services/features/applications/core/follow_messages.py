@@ -24,7 +24,7 @@ class FollowState(StrEnum):
     PAUSED = "paused"
 
 
-class FollowSettings(Value, frozen=True, kw_only=True):
+class FollowSettings(Value):
     """The result of one ``git follow`` command. Only the leader and the follower have it."""
 
     id: str
@@ -36,7 +36,7 @@ class FollowSettings(Value, frozen=True, kw_only=True):
     webhook_host: str = ""
 
 
-class FollowRequest(Order, frozen=True, kw_only=True):
+class FollowRequest(Order):
     """Propose settings, which apply once the follower has verified them. None keeps a setting."""
 
     stack: str
@@ -48,7 +48,7 @@ class FollowRequest(Order, frozen=True, kw_only=True):
     settings_id: str = ""
 
 
-class UnfollowRequest(Order, frozen=True, kw_only=True):
+class UnfollowRequest(Order):
     """Stop following a branch or, with ``settings_id``, only withdraw that proposal."""
 
     stack: str
@@ -57,20 +57,20 @@ class UnfollowRequest(Order, frozen=True, kw_only=True):
     """Whether to stop the follower's active release, which needs its user both to finish and to roll back."""
 
 
-class RetryFollowRequest(Order, frozen=True, kw_only=True):
+class RetryFollowRequest(Order):
     """Deploy the branch's current commit again."""
 
     stack: str
 
 
-class ListFollowsRequest(Value, frozen=True, kw_only=True):
+class ListFollowsRequest(Value):
     """List the followed branches of the caller's stacks, or that of one stack."""
 
     stack: str = ""
     stale: bool = False
 
 
-class FollowStatus(Value, frozen=True, kw_only=True):
+class FollowStatus(Value):
     app: str
     url: str
     branch: str
@@ -97,7 +97,7 @@ class FollowStatus(Value, frozen=True, kw_only=True):
         return f"{text}; error: {self.error}" if self.error else text
 
 
-class FollowList(Value, frozen=True, kw_only=True):
+class FollowList(Value):
     """Only an operator or admin who names a stack gets more than ``follows``."""
 
     follows: tuple[FollowStatus, ...] = ()
@@ -112,7 +112,7 @@ class FollowList(Value, frozen=True, kw_only=True):
     """The last lines of the last finished deployment."""
 
 
-class FollowerJob(Value, frozen=True, kw_only=True):
+class FollowerJob(Value):
     id: str
     settings: FollowSettings
     commit: str = ""
@@ -120,7 +120,7 @@ class FollowerJob(Value, frozen=True, kw_only=True):
     checks_commit: bool = False
 
 
-class FollowerResult(Value, frozen=True, kw_only=True):
+class FollowerResult(Value):
     job_id: str
     error: str = ""
     """The message, followed by one line for each hint."""
@@ -129,13 +129,13 @@ class FollowerResult(Value, frozen=True, kw_only=True):
     output: str = ""
 
 
-class BranchPoll(Value, frozen=True, kw_only=True):
+class BranchPoll(Value):
     settings_id: str
     commit: str = ""
     error: str = ""
 
 
-class FollowerReport(Value, frozen=True, kw_only=True):
+class FollowerReport(Value):
     """Report the follower's last poll and finished jobs, and get its work. Only the follower may call this."""
 
     stack: str
@@ -145,7 +145,7 @@ class FollowerReport(Value, frozen=True, kw_only=True):
     results: tuple[FollowerResult, ...] = ()
 
 
-class FollowerWork(Value, frozen=True, kw_only=True):
+class FollowerWork(Value):
     settings: FollowSettings | None = None
     webhook_secret: str = ""
     jobs: tuple[FollowerJob, ...] = ()

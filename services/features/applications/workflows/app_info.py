@@ -33,7 +33,7 @@ from swarmbus.operations.local_volumes import list_visible_volumes
 from swarmbus.operations.reachability import find_public_hosts
 
 
-class AppProcess(Value, frozen=True, kw_only=True):
+class AppProcess(Value):
     name: str
     """The process type, such as ``web``."""
     service: str
@@ -49,7 +49,7 @@ class AppProcess(Value, frozen=True, kw_only=True):
     """The state of that run's task, such as ``running``, ``complete``, or ``failed``."""
 
 
-class AppInfo(Value, frozen=True, kw_only=True):
+class AppInfo(Value):
     name: str
     status: str
     """``running``, ``degraded``, ``down``, ``asleep``, ``stopped``, ``maintenance``, or an active release's state."""

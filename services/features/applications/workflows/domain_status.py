@@ -26,7 +26,7 @@ CERTIFICATE_TIMEOUT_S: Final = 30.0
 CertificateState = Literal["issued", "pending", "failed", "custom", "none"]
 
 
-class DomainStatus(Value, frozen=True, kw_only=True):
+class DomainStatus(Value):
     name: str
     certificate: CertificateState
     """``custom`` is a certificate that the user provides, which isn't checked."""

@@ -35,7 +35,7 @@ from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.deploying.turns import find_blocking_release
 
 
-class Variable(Value, frozen=True, kw_only=True):
+class Variable(Value):
     name: str
     value: str | None
     """None if the user may not read it."""
@@ -43,7 +43,7 @@ class Variable(Value, frozen=True, kw_only=True):
     """Whether an admin must set or remove it, before an admin-only process can receive the variables."""
 
 
-class AttachedVariable(Value, frozen=True, kw_only=True):
+class AttachedVariable(Value):
     name: str
     origin: str
     """The type and name of the attached object."""
@@ -51,7 +51,7 @@ class AttachedVariable(Value, frozen=True, kw_only=True):
     """Whether the next deployment adds it."""
 
 
-class VariableList(Value, frozen=True, kw_only=True):
+class VariableList(Value):
     version: str
     variables: tuple[Variable, ...]
     attached: tuple[AttachedVariable, ...]
@@ -59,7 +59,7 @@ class VariableList(Value, frozen=True, kw_only=True):
     """The processes that have other variables than the stored ones."""
 
 
-class Preview(Value, frozen=True, kw_only=True):
+class Preview(Value):
     restarted: tuple[str, ...]
     rerun: tuple[str, ...]
     """The one-time jobs that run again first."""

@@ -27,7 +27,7 @@ from swarmbus.operations.context import fetch_cluster_time
 from swarmbus.operations.reachability import Reachability, find_public_hosts
 
 
-class DnsRecord(Value, frozen=True, kw_only=True):
+class DnsRecord(Value):
     name: str
     type: str
     value: str

@@ -23,24 +23,24 @@ INACTIVE_S: Final = 86400.0
 _SIGNATURE_BYTES: Final = 32
 
 
-class SignedRecord(Value, frozen=True, kw_only=True, tag=True):
+class SignedRecord(Value, tag=True):
     """A record at the destination. The names of a subclass and of its fields are stored, so they can't change."""
 
     cluster_id: str
 
 
-class CatalogEntry(SignedRecord, frozen=True, kw_only=True):
+class CatalogEntry(SignedRecord):
     started_at: float
     """The time of the cluster's first state."""
     predecessors: tuple[str, ...] = ()
     """The IDs of the clusters that it was recovered from, directly or not."""
 
 
-class StateStamp(SignedRecord, frozen=True, kw_only=True):
+class StateStamp(SignedRecord):
     at: float
 
 
-class StateDetails(SignedRecord, frozen=True, kw_only=True):
+class StateDetails(SignedRecord):
     """The facts that the leader derived from the tasks, which a state doesn't include."""
 
     at: float
@@ -54,14 +54,14 @@ class StateDetails(SignedRecord, frozen=True, kw_only=True):
         return (*self.current_images, *self.rollback_images)
 
 
-class StateVersion(Value, frozen=True, kw_only=True):
+class StateVersion(Value):
     """One saved state of a cluster."""
 
     snapshot_id: str
     at: float
 
 
-class SavedCluster(Value, frozen=True, kw_only=True):
+class SavedCluster(Value):
     """A cluster that has written to the destination."""
 
     id: str

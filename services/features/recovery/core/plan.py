@@ -119,7 +119,7 @@ Batches = tuple[tuple[StoredObject, ...], ...]
 """The argument of ``client.backups.recover``."""
 
 
-class RecoveryPlan(Value, frozen=True, kw_only=True):
+class RecoveryPlan(Value):
     """The stages of a recovery, in order. They contain secrets, so only the notes can go in a checkpoint."""
 
     foundation: Batches

@@ -21,7 +21,7 @@ from swarmbus.kit.model.workloads.system_tasks import classify_system_task
 PROGRESS_NAME: Final = "recovery:progress"
 
 
-class RecoveryRequest(Value, frozen=True, kw_only=True):
+class RecoveryRequest(Value):
     at: float | None = None
     at_text: str = ""
     """The time as the user wrote it. An age gives another ``at`` whenever the command is repeated."""
@@ -35,7 +35,7 @@ class RecoveryRequest(Value, frozen=True, kw_only=True):
     """The address at which the user reaches the cluster, unless it is that of a node."""
 
 
-class DataResult(Value, frozen=True, kw_only=True):
+class DataResult(Value):
     kind: str
     name: str
     as_of: float | None = None
@@ -49,7 +49,7 @@ class DataResult(Value, frozen=True, kw_only=True):
     """The intact snapshot that the user can choose, if the problem is a damaged one."""
 
 
-class ItemProgress(Value, frozen=True, kw_only=True):
+class ItemProgress(Value):
     item: DataItem
     node_id: NodeId
     result: DataResult | None = None
@@ -67,7 +67,7 @@ class ItemProgress(Value, frozen=True, kw_only=True):
         return () if has_failed and not any(each in stored for each in self.item.service_ids) else self.item.service_ids
 
 
-class Remark(Value, frozen=True, kw_only=True):
+class Remark(Value):
     """Something that the recovery changed, or couldn't restore."""
 
     text: str
@@ -82,20 +82,20 @@ class Remark(Value, frozen=True, kw_only=True):
         return "warning" if self.is_warning else "note"
 
 
-class SiteResult(Value, frozen=True, kw_only=True):
+class SiteResult(Value):
     service: str
     url: str
     result: str
     is_serving: bool
 
 
-class Verification(Value, frozen=True, kw_only=True):
+class Verification(Value):
     at: float
     sites: tuple[SiteResult, ...] = ()
     remarks: tuple[Remark, ...] = ()
 
 
-class Progress(Value, frozen=True, kw_only=True):
+class Progress(Value):
     NAME: ClassVar[str] = PROGRESS_NAME
     request: RecoveryRequest
     predecessors: tuple[Predecessor, ...]

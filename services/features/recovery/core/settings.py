@@ -32,7 +32,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.state.view import StoreView
 
 
-class UploadTarget(Value, frozen=True, kw_only=True):
+class UploadTarget(Value):
     """The arguments of the job that uploads the state."""
 
     settings: Settings

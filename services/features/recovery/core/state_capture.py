@@ -8,7 +8,6 @@ from itertools import islice
 from typing import Final
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.dispatcher.core.base.object_lookup import find_cluster
@@ -41,6 +40,7 @@ from swarmbus.kit.model.security.users import decode_user, is_user_resource
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, TaskState
 from swarmbus.kit.model.syntax.image_names import find_image_stack, is_in_builtin_registry, parse_registry_host
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.restarts import CRASH_LOOP_MIN
 from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.kit.state.state import StoreState
@@ -58,7 +58,7 @@ _STABLE_S: Final = 60.0
 _UNAVAILABLE_MAX: Final = 1000
 
 
-class CapturedState(Struct, frozen=True, kw_only=True):
+class CapturedState(FrozenStruct):
     """The cluster's objects at one version. They are immutable, so a thread can process them."""
 
     version: int

@@ -56,7 +56,7 @@ def is_store_service(spec: ServiceSpec) -> bool:
     return isinstance(classify_system_task(spec), StateStoreTask)
 
 
-class Grant(Value, frozen=True, kw_only=True):
+class Grant(Value):
     """A node's permission to read one repository, or without a name, those of all clusters at a destination."""
 
     node_id: str
@@ -71,41 +71,41 @@ class Grant(Value, frozen=True, kw_only=True):
         return (where, name) == (self.to, self.name) if self.name else parent == self.to and cluster_id.isalnum()
 
 
-class StoreRequest(Value, frozen=True, kw_only=True, tag=True):
+class StoreRequest(Value, tag=True):
     to: str
     """``DESTINATION/CLUSTER_ID``."""
 
 
-class Probe(StoreRequest, frozen=True, kw_only=True):
+class Probe(StoreRequest):
     """Test the permissions that backups need, and return the catalog's ``records``."""
 
 
-class ReadCatalog(StoreRequest, frozen=True, kw_only=True):
+class ReadCatalog(StoreRequest):
     """Return the catalog's ``records``."""
 
 
-class AddToCatalog(StoreRequest, frozen=True, kw_only=True):
+class AddToCatalog(StoreRequest):
     record: bytes
 
 
-class ListStates(StoreRequest, frozen=True, kw_only=True):
+class ListStates(StoreRequest):
     """Return the ``records`` of the states."""
 
 
-class SaveState(StoreRequest, frozen=True, kw_only=True):
+class SaveState(StoreRequest):
     record: bytes
     content: bytes
     images: tuple[str, ...]
     """The images to keep for as long as this state."""
 
 
-class ReadState(StoreRequest, frozen=True, kw_only=True):
+class ReadState(StoreRequest):
     """Return a state's ``content``."""
 
     snapshot_id: str
 
 
-class SaveImages(StoreRequest, frozen=True, kw_only=True):
+class SaveImages(StoreRequest):
     """Upload the images that the destination lacks, and return the ``problems`` of those that can't be read."""
 
     images: tuple[str, ...]
@@ -113,31 +113,31 @@ class SaveImages(StoreRequest, frozen=True, kw_only=True):
     """The images to report without searching the nodes for them again."""
 
 
-class MeasureImages(StoreRequest, frozen=True, kw_only=True):
+class MeasureImages(StoreRequest):
     """Return the ``sizes`` of the images that the destination has."""
 
     images: tuple[str, ...]
 
 
-class RestoreImages(StoreRequest, frozen=True, kw_only=True):
+class RestoreImages(StoreRequest):
     """Write images to this node's stores, and return the ``problems`` of those that remain incomplete."""
 
     images: tuple[str, ...]
 
 
-class Prune(StoreRequest, frozen=True, kw_only=True):
+class Prune(StoreRequest):
     """Delete the data that neither a state nor one of ``images`` needs."""
 
     images: tuple[str, ...]
 
 
-class Poll(StoreRequest, frozen=True, kw_only=True):
+class Poll(StoreRequest):
     """Return the ``records`` of the states, and optionally of the catalog, with as few requests as possible."""
 
     has_catalog: bool
 
 
-class Verify(StoreRequest, frozen=True, kw_only=True):
+class Verify(StoreRequest):
     """Return the ``problems`` of the repositories that can't restore their copy, and the intact states' ``records``."""
 
     snapshots: dict[str, str]
@@ -145,7 +145,7 @@ class Verify(StoreRequest, frozen=True, kw_only=True):
     images: tuple[str, ...] = ()
 
 
-class StoreReply(Value, frozen=True, kw_only=True):
+class StoreReply(Value):
     error: StoredError | None = None
     is_unreachable: bool = False
     """Whether the error is about the destination's address or credentials."""

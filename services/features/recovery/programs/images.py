@@ -53,7 +53,7 @@ _PARALLEL_BUNDLES: Final = 3
 _Digest = Annotated[str, Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
 
 
-class _Blob(Value, frozen=True, kw_only=True):
+class _Blob(Value):
     """A descriptor in a manifest or a bundle."""
 
     digest: _Digest
@@ -61,12 +61,12 @@ class _Blob(Value, frozen=True, kw_only=True):
     stack: str = ""
 
 
-class _Manifest(Value, frozen=True, kw_only=True):
+class _Manifest(Value):
     config: _Blob
     layers: Annotated[tuple[_Blob, ...], Meta(max_length=BLOBS_MAX)]
 
 
-class _Bundle(Value, frozen=True, kw_only=True):
+class _Bundle(Value):
     blobs: tuple[_Blob, ...]
     """The content, in order."""
     images: dict[str, tuple[_Blob, ...]]

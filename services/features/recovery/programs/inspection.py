@@ -52,7 +52,7 @@ _MISSING: Final = "is missing from the destination"
 _DAMAGED: Final = "is damaged at the destination"
 
 
-class _Result(Value, frozen=True, kw_only=True):
+class _Result(Value):
     """The last inspection of a repository, which is stored in the task's directory."""
 
     files: str = ""

@@ -44,7 +44,7 @@ _EXPIRED_MAX: Final = 10
 """To save requests, an upload deletes expired states only once there are this many."""
 
 
-class _Label(Value, frozen=True, kw_only=True):
+class _Label(Value):
     """The value of a state's snapshot, or of a catalog entry."""
 
     record: bytes

@@ -99,7 +99,7 @@ The images and every object but the services must be restored, and the item's se
 """
 
 
-class Checkpoint(Value, frozen=True, kw_only=True):
+class Checkpoint(Value):
     failed_selections: int = 0
     destination: ClusterDestination | None = None
     """The destination from which this operation has selected the items in the progress."""

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from typing import Final
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.features.recovery.core import store_service as store
@@ -39,7 +38,7 @@ from swarmbus.kit.model.spec_edits import replace_container
 from swarmbus.kit.model.specs import Annotations
 from swarmbus.kit.model.syntax.time_format import format_timestamp
 from swarmbus.kit.model.text import get_last_line
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.value import FrozenStruct, Value
 from swarmbus.kit.model.workloads.manager_tasks import constrain_to_managers
 from swarmbus.operations.cluster_backup.content import assemble_backup_content
 from swarmbus.operations.cluster_backup.file import SALT_BYTES, decrypt_backup, encrypt_backup
@@ -62,7 +61,7 @@ class CredentialsRejected(FailedPrecondition):
     """The storage denies access."""
 
 
-class SavedImage(Value, frozen=True, kw_only=True):
+class SavedImage(Value):
     name: str
     """The reference in service specs, which also identifies the store and the stack."""
     size_bytes: int
@@ -73,7 +72,7 @@ class SavedImage(Value, frozen=True, kw_only=True):
     """The cluster that uploaded the image, which can be a predecessor."""
 
 
-class SavedState(Struct, frozen=True, kw_only=True):
+class SavedState(FrozenStruct):
     at: float
     objects: tuple[Object, ...]
     """In the order of a cluster backup, with the users before the cluster."""
@@ -89,7 +88,7 @@ class SavedState(Struct, frozen=True, kw_only=True):
         return sum(each.size_bytes for each in self.images)
 
 
-class _StateFile(Value, frozen=True, kw_only=True):
+class _StateFile(Value):
     """The content of a state's snapshot."""
 
     backup: bytes

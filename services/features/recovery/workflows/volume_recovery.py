@@ -51,7 +51,7 @@ from swarmbus.operations.local_volumes import list_volume_copies
 from swarmbus.operations.system_services import remove_service_if_exists
 
 
-class _Details(Value, frozen=True, kw_only=True):
+class _Details(Value):
     slot: int = 0
     warnings: tuple[str, ...] = ()
     inconsistency_remedy: str = ""

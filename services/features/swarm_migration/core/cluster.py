@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from msgspec import Struct
-
 from swarmbus.features.swarm_migration.core.docker_specs import Ids
 from swarmbus.kit.model.objects import Service, SpecVersion, Task
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.state.view import StoreView
 
 
-class Cluster(Struct, frozen=True, kw_only=True):
+class Cluster(FrozenStruct):
     """This cluster's objects. ``view`` has its settings, nodes, and local volumes."""
 
     view: StoreView

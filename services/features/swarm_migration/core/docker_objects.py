@@ -14,6 +14,7 @@ from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec, Dock
 from swarmbus.kit.model.objects import Node
 from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.spec.docker.from_docker import parse_config_spec
 from swarmbus.spec.json import Json
 from swarmbus.web.core.networks import parse_network_spec
@@ -27,7 +28,7 @@ PlacedSlot = tuple[int, str]
 """A slot, and the ID of the node of its latest container. A global service has slot 0 on each node."""
 
 
-class DockerNode(Struct, frozen=True, kw_only=True):
+class DockerNode(FrozenStruct):
     id: str
     hostname: str
     labels: Mapping[str, str]
@@ -59,7 +60,7 @@ class DockerNode(Struct, frozen=True, kw_only=True):
         )
 
 
-class DockerNetwork(Struct, frozen=True, kw_only=True):
+class DockerNetwork(FrozenStruct):
     id: str
     name: str
     body: Json
@@ -75,7 +76,7 @@ class DockerNetwork(Struct, frozen=True, kw_only=True):
         return parse_network_spec({**{key: self.body.get(key) for key in keys}, "Options": options}, nodes)
 
 
-class DockerConfig(Struct, frozen=True, kw_only=True):
+class DockerConfig(FrozenStruct):
     name: str
     spec: Json
 
@@ -87,7 +88,7 @@ class DockerConfig(Struct, frozen=True, kw_only=True):
         return parse_config_spec(self.spec)
 
 
-class DockerSecret(Struct, frozen=True, kw_only=True):
+class DockerSecret(FrozenStruct):
     id: str
     name: str
     labels: dict[str, str]
@@ -109,7 +110,7 @@ class DockerSecret(Struct, frozen=True, kw_only=True):
                 yield from ((task, path) for path in task.template.iter_secret_paths(self.id))
 
 
-class DockerService(Struct, frozen=True, kw_only=True):
+class DockerService(FrozenStruct):
     id: str
     version: int
     spec: DockerSpec
@@ -168,7 +169,7 @@ _LIVE_STATES: Final = frozenset(
 )
 
 
-class DockerTask(Struct, frozen=True, kw_only=True):
+class DockerTask(FrozenStruct):
     id: str
     service_id: str
     node_id: str
@@ -229,7 +230,7 @@ def list_placed_slots(tasks: Iterable[DockerTask]) -> list[PlacedSlot]:
     return sorted(placed for key, placed in latest.items() if key in live or not live)
 
 
-class DockerContainer(Struct, frozen=True, kw_only=True):
+class DockerContainer(FrozenStruct):
     """A container on the manager's own host."""
 
     id: str
@@ -266,7 +267,7 @@ class ManagerHost(Struct, frozen=True):
     """The addresses at which the host reaches its own containers, by container ID."""
 
 
-class DockerSwarmState(Struct, frozen=True, kw_only=True):
+class DockerSwarmState(FrozenStruct):
     """The objects that the Docker API returns."""
 
     nodes: Sequence[DockerNode]

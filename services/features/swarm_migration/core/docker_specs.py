@@ -15,6 +15,7 @@ from msgspec import Struct
 from swarmbus.kit.model.networking.network_rules import ENGINE_BUILTIN_NETWORKS
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.json import Json
 
@@ -24,7 +25,7 @@ Ids = Mapping[tuple[str, str], str]
 """The IDs of this cluster's objects, by type and name."""
 
 
-class DockerMount(Struct, frozen=True, kw_only=True):
+class DockerMount(FrozenStruct):
     source: str
     is_read_only: bool
     driver_options: Mapping[str, str]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.features.swarm_migration.core.cluster import Cluster
@@ -19,13 +18,14 @@ from swarmbus.kit.model.published_addresses import PublishedAddress, list_publis
 from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import PublishMode
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.releases.core.rollout.limits import get_deadline, list_checked_ports
 
 HOSTS_MAX: Final = 3
 """The number of hosts on which a port is tried."""
 
 
-class PortCheck(Struct, frozen=True, kw_only=True):
+class PortCheck(FrozenStruct):
     """The check of one published port, in either cluster."""
 
     address: PublishedAddress

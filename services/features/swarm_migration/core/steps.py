@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarmbus.features.swarm_migration.core.docker_specs import DockerSpec
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.specs import ConfigSpec, NetworkSpec, SecretSpec
+from swarmbus.kit.model.value import FrozenStruct
 
 
 class Action(Enum):
@@ -49,7 +50,7 @@ class Obstacle(Struct, frozen=True):
     """The problem and its remedy."""
 
 
-class ImportStep(Struct, frozen=True, kw_only=True):
+class ImportStep(FrozenStruct):
     action: Action
     kind: Kind
     name: str

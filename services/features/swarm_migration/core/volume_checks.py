@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from msgspec import Struct
-
 from swarmbus.dispatcher.core.local_volumes.affinity import (
     is_volume_unpinned,
 )
@@ -19,11 +17,12 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.storage.local_volumes import PIN_LABEL, VolumeKey, get_volume_key
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.constraints import Operator, parse_constraints
 from swarmbus.kit.state.view import StoreView, get_node_name
 
 
-class VolumeCheck(Struct, frozen=True, kw_only=True):
+class VolumeCheck(FrozenStruct):
     """One result of the check."""
 
     text: str

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Mapping
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.features.swarm_migration.core import changes, firewalls, images, migration_plan, trust
@@ -31,13 +30,14 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.security.control_chars import replace_control_chars
 from swarmbus.kit.model.security.registry_logins import get_login, is_same_registry, with_login
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.stacks import list_secrets_and_configs
 from swarmbus.operations.stored.progress import ProgressRecorder
 from swarmbus.releases.workflows.rollout.adoption import record_migration
 from swarmbus.spec.registry import add_registry_auth
 
 
-class _Prepared(Struct, frozen=True, kw_only=True):
+class _Prepared(FrozenStruct):
     """A stack whose services exist in this cluster, before any has stopped in Docker Swarm."""
 
     docker: DockerSwarmState

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from msgspec import Struct
-
 from swarmbus.features.swarm_migration.core.steps import Difference, ImportStep
 from swarmbus.kit.errors import SwarmError
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.value import FrozenStruct
 
 
 class ImportObserver(Protocol):
@@ -29,7 +28,7 @@ class ImportObserver(Protocol):
         """Return a callback that receives one service's progress."""
 
 
-class Outcome(Struct, frozen=True, kw_only=True):
+class Outcome(FrozenStruct):
     """The result of a workflow. Its observer has already received any failure."""
 
     is_ok: bool

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from msgspec import Struct
-
 from swarmbus.features.swarm_migration.core import trust
 from swarmbus.features.swarm_migration.core.docker_specs import Ids
 from swarmbus.features.swarm_migration.core.import_plan import plan_import
@@ -20,10 +18,11 @@ from swarmbus.features.swarm_migration.workflows.reporting import ImportObserver
 from swarmbus.features.swarm_migration.workflows.source import DockerSwarm
 from swarmbus.features.swarm_migration.workflows.trust import reject_untrusted
 from swarmbus.kit.errors import NotFound, SwarmError
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.context import Context
 
 
-class ServiceImport(Struct, frozen=True, kw_only=True):
+class ServiceImport(FrozenStruct):
     """The plan of an import, with the state that it is based on."""
 
     steps: Sequence[ImportStep]

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
-from msgspec import Struct
-
 from swarmbus.features.swarm_migration.core.cluster import Cluster
 from swarmbus.features.swarm_migration.core.docker_objects import DockerSwarmState
 from swarmbus.features.swarm_migration.core.steps import ImportStep
@@ -16,11 +14,12 @@ from swarmbus.kit.model.objects import get_stack_name
 from swarmbus.kit.model.releases.records import ReleasePlan
 from swarmbus.kit.model.releases.verify_settings import DEFAULT_PATH
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.context import Context
 from swarmbus.operations.reachability import find_public_hosts
 
 
-class MoveOptions(Struct, frozen=True, kw_only=True):
+class MoveOptions(FrozenStruct):
     stack: str
     watch_s: float | None = None
     """How long tasks must keep running. None selects the default of releases."""
@@ -32,7 +31,7 @@ class MoveOptions(Struct, frozen=True, kw_only=True):
     allows_blocked_ports: bool = False
 
 
-class MovePlan(Struct, frozen=True, kw_only=True):
+class MovePlan(FrozenStruct):
     """The plan of a migration or a return, with the state that it is based on."""
 
     docker: DockerSwarmState
@@ -44,7 +43,7 @@ class MovePlan(Struct, frozen=True, kw_only=True):
     """The services to migrate, with their registry logins, but without the IDs of this cluster's objects."""
 
 
-class StackMove(Struct, frozen=True, kw_only=True):
+class StackMove(FrozenStruct):
     """One run of a migration or a return."""
 
     context: Context

@@ -35,7 +35,7 @@ MOVES_MAX: Final = 2 * VOLUMES_MAX
 """The maximum number of moves for each node that is being emptied."""
 
 
-class MoveResult(Value, frozen=True, kw_only=True):
+class MoveResult(Value):
     """The result of ``move_volume``."""
 
     volume: VolumeKey

@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import Enum, auto
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.gateway.core.authorization import role_permissions
@@ -25,6 +24,7 @@ from swarmbus.kit.errors import PermissionDenied, SwarmError, Unauthenticated, U
 from swarmbus.kit.messages.method import ANYONE, MANAGER, USER, WORKER
 from swarmbus.kit.model.security.sign_ins import UserSession
 from swarmbus.kit.model.security.users import User
+from swarmbus.kit.model.value import FrozenStruct
 
 _NOT_FORWARDER_ERROR = "only a forwarding manager can act on behalf of another caller"
 _DEMOTED_ERROR = "this manager has been demoted to a worker: use another manager"
@@ -37,7 +37,7 @@ class ListenerKind(Enum):
     """A local socket in a directory that only the node's user can access. That user is the node's operator."""
 
 
-class Principal(Struct, frozen=True, kw_only=True):
+class Principal(FrozenStruct):
     """A caller's identity for authorization."""
 
     node_id: str = ""
@@ -46,7 +46,7 @@ class Principal(Struct, frozen=True, kw_only=True):
     public_key: bytes = b""
 
 
-class AuthorizationState(Struct, frozen=True, kw_only=True):
+class AuthorizationState(FrozenStruct):
     """The state that authorization depends on, in addition to the request."""
 
     me: Principal
@@ -66,7 +66,7 @@ class AuthorizationState(Struct, frozen=True, kw_only=True):
     """The current time in seconds since the epoch."""
 
 
-class Allowed(Struct, frozen=True, kw_only=True):
+class Allowed(FrozenStruct):
     """The call is allowed, on behalf of ``principal``."""
 
     principal: Principal
@@ -82,7 +82,7 @@ class Allowed(Struct, frozen=True, kw_only=True):
     session: UserSession | None = None
 
 
-class Denied(Struct, frozen=True, kw_only=True):
+class Denied(FrozenStruct):
     error: SwarmError
 
 

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.gateway.core.authorization.stack_scope import StackScope
@@ -60,6 +59,7 @@ from swarmbus.kit.model.security.stack_ownership import format_stacks
 from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.stacks import STACK_LABEL, matches_any_stack
+from swarmbus.kit.model.value import FrozenStruct
 
 EVERYTHING = ("services", "secrets", "configs", "networks", "volumes", "local_volumes")
 """The object types to load when a request, reply, or error could mention any object by name."""
@@ -73,7 +73,7 @@ def _pass_request_through(bounds: StackScope, request: Any) -> Any:
     return request
 
 
-class StackAccessRule(Struct, frozen=True, kw_only=True):
+class StackAccessRule(FrozenStruct):
     """Defines how a method is handled for a stack-scoped user."""
 
     reads: tuple[str, ...] = _SERVICES

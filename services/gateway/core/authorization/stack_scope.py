@@ -51,7 +51,7 @@ from swarmbus.kit.model.typed_data.report_types import NodeCapability
 _MASK = "(outside your stacks)"
 
 
-class ClusterObjectSnapshot(StackObjects, frozen=True, kw_only=True):
+class ClusterObjectSnapshot(StackObjects):
     """The cluster objects that are needed to resolve the names in a request and to filter its reply."""
 
     tasks: tuple[Task, ...] = ()

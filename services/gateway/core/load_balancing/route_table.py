@@ -17,16 +17,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import msgspec
-from msgspec import Struct
 
 from swarmbus.kit.messages.routes import Backend, Route, RouteTable, unpack_backends
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.validation.validate_ingress import is_ip_address
+from swarmbus.kit.model.value import FrozenStruct
 
 PORT_MAX = 65535
 
 
-class RouteTableChange(Struct, frozen=True, kw_only=True):
+class RouteTableChange(FrozenStruct):
     epoch: int
     full: bool
     """Whether ``routes`` replaces the whole table."""
@@ -39,7 +39,7 @@ class RouteTableChange(Struct, frozen=True, kw_only=True):
     """Response bodies that gateways serve directly, by path. None if unchanged."""
 
 
-class MissedRouteUpdate(Struct, frozen=True, kw_only=True):
+class MissedRouteUpdate(FrozenStruct):
     """An update was missed, so the caller must request a full table."""
 
     expected: int

@@ -26,7 +26,7 @@ class Trust(StrEnum):
     OPERATOR = "operator"
 
 
-class _Entry(Value, frozen=True, kw_only=True):
+class _Entry(Value):
     trust: Trust = Trust.APPROVED
 
     @property
@@ -41,7 +41,7 @@ class _Entry(Value, frozen=True, kw_only=True):
         return other is not None and self.with_trust(Trust.OPERATOR) == other.with_trust(Trust.OPERATOR)
 
 
-class Variable(_Entry, frozen=True, kw_only=True, tag="variable"):
+class Variable(_Entry, tag="variable"):
     name: str
     value: str = ""
     derivation: Derivation | None = None
@@ -55,7 +55,7 @@ class Variable(_Entry, frozen=True, kw_only=True, tag="variable"):
         return self.name
 
 
-class Domain(_Entry, frozen=True, kw_only=True, tag="domain"):
+class Domain(_Entry, tag="domain"):
     host: str
     position: int = 0
     """Orders the domains. The first one is the site's main address."""
@@ -70,7 +70,7 @@ class Domain(_Entry, frozen=True, kw_only=True, tag="domain"):
         return f"domain {self.host}"
 
 
-class Maintenance(_Entry, frozen=True, kw_only=True, tag="maintenance"):
+class Maintenance(_Entry, tag="maintenance"):
     """Exists while the site is in maintenance mode."""
 
     @property
@@ -81,7 +81,7 @@ class Maintenance(_Entry, frozen=True, kw_only=True, tag="maintenance"):
         return "maintenance mode"
 
 
-class AttachmentRequest(_Entry, frozen=True, kw_only=True, tag="attachment"):
+class AttachmentRequest(_Entry, tag="attachment"):
     """An attachment that a command requested. See ``kit/model/attachments.py``."""
 
     noun: str
@@ -121,7 +121,7 @@ type EntryKey = tuple[str, ...]
 """Identifies an entry among those of its application."""
 
 
-class AppChange(Value, frozen=True, kw_only=True):
+class AppChange(Value):
     """A change to an application. Applying it again changes nothing."""
 
     put: tuple[Variable | Domain | Maintenance | AttachmentRequest, ...] = ()
@@ -146,7 +146,7 @@ class AppChange(Value, frozen=True, kw_only=True):
         return self if is_admin else replace(self, put=tuple(entry.with_trust(Trust.OPERATOR) for entry in self.put))
 
 
-class App(Value, frozen=True, kw_only=True):
+class App(Value):
     """An application without entries has no record."""
 
     variables: tuple[Variable, ...] = ()

@@ -15,7 +15,7 @@ TEMPLATES: Final = ("{host}", "{url}", '["{host}"]', '["{url}"]')
 _URL: Final = re.compile(r"https?://(?P<authority>(?P<host>\[.*?\]|[^/:]+)(?P<port>:\d+)?)(?P<path>/.*)?")
 
 
-class Derivation(Value, frozen=True, kw_only=True):
+class Derivation(Value):
     """How a variable was derived."""
 
     template: str = "{host}"

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from msgspec import Struct
-
 from swarmbus.kit.model.ids import NetworkId, NodeId
 from swarmbus.kit.model.objects import NetworkAddresses, Node, Service, Task
+from swarmbus.kit.model.value import FrozenStruct
 
 
-class Attached(Struct, frozen=True, kw_only=True):
+class Attached(FrozenStruct):
     network_id: NetworkId
     services: tuple[Service, ...] = ()
     """Sorted by name."""

@@ -21,7 +21,7 @@ REPORTED_SUBNETS_MAX = 32
 """The number of ranges that a node reports for its engine, and again for its routes. Higher ranges are omitted."""
 
 
-class DealtRange(Value, frozen=True, kw_only=True):
+class DealtRange(Value):
     """The allocatable addresses, as integers: ``first`` to ``last``, except the reserved ones."""
 
     version: int

@@ -23,7 +23,7 @@ _PIN_KEY: Final = re.compile(r"[\w ().,+-]+#\w+", re.ASCII)
 _PIN_VALUE: Final = re.compile(r"[\w .+!=-]*", re.ASCII)
 
 
-class BuildVariables(Value, frozen=True, kw_only=True):
+class BuildVariables(Value):
     """The variables that determine an image. Only users who may read their values can read this."""
 
     digests: dict[str, str] = {}
@@ -36,7 +36,7 @@ class BuildVariables(Value, frozen=True, kw_only=True):
     """The digest of each of the stack file's ``build.args``."""
 
 
-class BuildRecord(Value, frozen=True, kw_only=True):
+class BuildRecord(Value):
     digest: str = ""
     """The digest of the image, or empty if the build failed."""
     packed_log: bytes = b""

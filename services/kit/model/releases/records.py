@@ -80,7 +80,7 @@ class ReleaseState(StrEnum):
         return self in {ReleaseState.DEPLOYING, ReleaseState.ROLLING_BACK}
 
 
-class ReleaseStep(Value, frozen=True, kw_only=True):
+class ReleaseStep(Value):
     """The action for one service."""
 
     verb: PlanAction
@@ -96,7 +96,7 @@ class ReleaseStep(Value, frozen=True, kw_only=True):
     """The services that a release job may need. It waits for them, but runs even if they fail."""
 
 
-class HintScope(Value, frozen=True, kw_only=True):
+class HintScope(Value):
     """The hints that a release leaves out, because of the command that started it."""
 
     offered: tuple[str, ...] = ()
@@ -114,7 +114,7 @@ class HintScope(Value, frozen=True, kw_only=True):
         return "swarmctl deploy" if self.has_default_name else f"swarmctl deploy --name {app}"
 
 
-class Sharing(Value, frozen=True, kw_only=True):
+class Sharing(Value):
     """The changes that give operators control of a stack. The leader applies them when an admin's release succeeds."""
 
     jobs: tuple[ReleaseStep, ...] = ()
@@ -123,7 +123,7 @@ class Sharing(Value, frozen=True, kw_only=True):
     """The IDs of the secrets and networks without a stack that are shared with this one."""
 
 
-class PlannedRotation(Value, frozen=True, kw_only=True):
+class PlannedRotation(Value):
     """A new version of either a secret or a config. The specs of its plan already have its ID."""
 
     request_id: str
@@ -146,7 +146,7 @@ class PlannedRotation(Value, frozen=True, kw_only=True):
         return derive_version_id(self.noun, self.request_id)
 
 
-class ReleasePlan(Value, frozen=True, kw_only=True):
+class ReleasePlan(Value):
     """Everything that is needed to apply, verify, and roll back a release."""
 
     stack: str
@@ -247,7 +247,7 @@ class ReleasePlan(Value, frozen=True, kw_only=True):
         return {step.name: step.spec for step in self.steps if step.spec is not None}
 
 
-class ReleaseError(Value, frozen=True, kw_only=True):
+class ReleaseError(Value):
     """A stored ``SwarmError``."""
 
     service: str = ""
@@ -260,7 +260,7 @@ class ReleaseError(Value, frozen=True, kw_only=True):
     """Whether a task failed, and the notes have its output."""
 
 
-class SettingsReport(Value, frozen=True, kw_only=True):
+class SettingsReport(Value):
     """The problems in the settings that a service's server has loaded. A report without any ends an earlier issue."""
 
     service: str
@@ -276,7 +276,7 @@ class SettingsReport(Value, frozen=True, kw_only=True):
     """Whether the server stores its data in a file, although it has the URL of a database."""
 
 
-class ReleaseStatus(Value, frozen=True, kw_only=True):
+class ReleaseStatus(Value):
     """The progress of a release, from which another leader can continue it."""
 
     state: ReleaseState = ReleaseState.DEPLOYING
@@ -321,7 +321,7 @@ class ReleaseStatus(Value, frozen=True, kw_only=True):
         return self.already_failing is not None or self.applied > 0
 
 
-class ReleaseChange(Value, frozen=True, kw_only=True):
+class ReleaseChange(Value):
     """The changes of a release to one service or, without a service, to the stack."""
 
     service: str = ""
@@ -333,7 +333,7 @@ class ReleaseChange(Value, frozen=True, kw_only=True):
     """Names the other changes, without their values."""
 
 
-class Release(Value, frozen=True, kw_only=True):
+class Release(Value):
     """The summary of a release, which every user of its stack may see."""
 
     id: ResourceId
@@ -376,7 +376,7 @@ class Release(Value, frozen=True, kw_only=True):
     """Whether the code had uncommitted changes."""
 
 
-class Authorship(Value, frozen=True, kw_only=True):
+class Authorship(Value):
     """The leader's own knowledge of a stack when an operator's release started."""
 
     by_admin: tuple[str, ...] = ()
@@ -385,7 +385,7 @@ class Authorship(Value, frozen=True, kw_only=True):
     grants: tuple[Grant, ...] = ()
 
 
-class ReleaseRecord(Value, frozen=True, kw_only=True):
+class ReleaseRecord(Value):
     release: Release
     status: ReleaseStatus = ReleaseStatus()
     user_key: bytes = b""

@@ -26,7 +26,7 @@ _DURATION_S_MAX: Final = 86400.0
 DEFAULT_PATH: Final = "default"
 
 
-class VerifySettings(Value, frozen=True, kw_only=True):
+class VerifySettings(Value):
     """The settings of one service. None selects the deployment's default."""
 
     path: str | None = None

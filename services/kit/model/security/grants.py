@@ -6,7 +6,7 @@ from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.value import Value
 
 
-class Grant(Value, frozen=True, kw_only=True):
+class Grant(Value):
     """A stored spec with settings that an operator can keep, but not add."""
 
     spec: ServiceSpec

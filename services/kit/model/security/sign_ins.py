@@ -31,7 +31,7 @@ ISSUERS_MAX = 10
 DESCRIPTION_LENGTH_MAX = 80
 
 
-class LoginLink(Value, frozen=True, kw_only=True):
+class LoginLink(Value):
     """A single-use code that starts a session. Anyone who has it can sign in as ``user``."""
 
     code: str
@@ -47,7 +47,7 @@ class LoginLink(Value, frozen=True, kw_only=True):
         return f"LoginLink({self.user!r})"
 
 
-class UserSession(Value, frozen=True, kw_only=True):
+class UserSession(Value):
     """A browser that is signed in as a user."""
 
     id: str
@@ -64,7 +64,7 @@ class UserSession(Value, frozen=True, kw_only=True):
     """The admin who created this session's link or its parent's, if that is another user."""
 
 
-class Issuer(Value, frozen=True, kw_only=True):
+class Issuer(Value):
     """An admin who created a link for another user."""
 
     user: str
@@ -73,7 +73,7 @@ class Issuer(Value, frozen=True, kw_only=True):
     """The session that created the link, and its parents."""
 
 
-class StoredLink(Value, frozen=True, kw_only=True):
+class StoredLink(Value):
     digest: bytes
     ends_at: float
     parent_id: str = ""
@@ -81,13 +81,13 @@ class StoredLink(Value, frozen=True, kw_only=True):
     """The admins whose links led to this one, oldest first."""
 
 
-class StoredSession(Value, frozen=True, kw_only=True):
+class StoredSession(Value):
     digest: bytes
     session: UserSession
     issuers: tuple[Issuer, ...] = ()
 
 
-class SignIns(Value, frozen=True, kw_only=True):
+class SignIns(Value):
     """A user's links and sessions, oldest first."""
 
     user: str

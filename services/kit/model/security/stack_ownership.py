@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator
 from functools import cached_property
 from itertools import chain
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.kit.errors import InvalidArgument, NotFound, Problem
@@ -29,12 +28,13 @@ from swarmbus.kit.model.specs import Annotations, ServiceSpec
 from swarmbus.kit.model.stacks import STACK_LABEL, get_allowed_stack_patterns, matches_any_stack
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.validation.validate import NAME_LENGTH_MAX
+from swarmbus.kit.model.value import FrozenStruct
 
 Owned = Service | Secret | Config | Network | Volume
 """The object types that have a label for the stack that owns them."""
 
 
-class StackObjects(Struct, frozen=True, kw_only=True):
+class StackObjects(FrozenStruct):
     services: tuple[Service, ...] = ()
     secrets: tuple[Secret, ...] = ()
     configs: tuple[Config, ...] = ()

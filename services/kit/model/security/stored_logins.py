@@ -34,7 +34,7 @@ _SECRET_NAME: Final = re.compile(r"registry-login-[0-9a-f]{32}")
 _HOST: Final = re.compile(r"(?:[a-z0-9](?:[a-z0-9.-]{0,251}[a-z0-9])?|\[[0-9a-f:]{2,39}\])(?::([1-9][0-9]{0,4}))?")
 
 
-class RegistryLogin(Value, frozen=True, kw_only=True):
+class RegistryLogin(Value):
     """A stored registry login, without its password."""
 
     registry: str

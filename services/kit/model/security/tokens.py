@@ -20,7 +20,7 @@ _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
 _FORM = f"{PREFIX}-{VERSION}-<{DIGEST_DIGITS} characters>-<{SECRET_DIGITS} characters>"
 
 
-class Token(Value, frozen=True, kw_only=True):
+class Token(Value):
     """The parts of a join token."""
 
     digest: str

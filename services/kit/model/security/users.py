@@ -62,7 +62,7 @@ class UserRole(StrEnum):
         return order.index(self) >= order.index(least)
 
 
-class User(Value, frozen=True, kw_only=True):
+class User(Value):
     name: str
     role: UserRole
     public_key: bytes

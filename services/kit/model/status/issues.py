@@ -57,7 +57,7 @@ class _Text(StrEnum):
     __repr__ = str.__repr__
 
 
-class PlacementFailure(Value, frozen=True, kw_only=True):
+class PlacementFailure(Value):
     """One reason that nodes can't run a task."""
 
     reason: str
@@ -69,7 +69,7 @@ class PlacementFailure(Value, frozen=True, kw_only=True):
     """The commands that the remedy shows."""
 
 
-class NearestMiss(Value, frozen=True, kw_only=True):
+class NearestMiss(Value):
     """The node that comes closest to satisfying the task's requirements."""
 
     node_id: str
@@ -78,7 +78,7 @@ class NearestMiss(Value, frozen=True, kw_only=True):
     """All requirements that the node doesn't satisfy."""
 
 
-class Issue(Value, frozen=True, kw_only=True):
+class Issue(Value):
     """One reason that an object isn't in its desired state.
 
     An issue that needs attention has a kind, an ID, a name, a severity, and a text. Its kind and ID don't change while

@@ -28,7 +28,7 @@ class Stage(StrEnum):
     """A canary release is at a manual step. The update isn't complete until a user promotes it."""
 
 
-class SlotProgress(Value, frozen=True, kw_only=True):
+class SlotProgress(Value):
     """The current task of one slot, or of one node for a global service."""
 
     slot: int
@@ -41,7 +41,7 @@ class SlotProgress(Value, frozen=True, kw_only=True):
     """The task's error, or else its status message. For a running task, any notable part of the status message."""
 
 
-class Progress(Value, frozen=True, kw_only=True):
+class Progress(Value):
     """A service's progress toward convergence."""
 
     service_id: ServiceId

@@ -73,7 +73,7 @@ class ReasonCode(StrEnum):
     """Another service failed with a new version of a secret or config that this service also uses."""
 
 
-class Reason(Value, frozen=True, kw_only=True):
+class Reason(Value):
     """Why a task or a node has its status."""
 
     code: ReasonCode = ReasonCode.NONE
@@ -99,7 +99,7 @@ class Reason(Value, frozen=True, kw_only=True):
         }
 
 
-class UpdateReason(Value, frozen=True, kw_only=True):
+class UpdateReason(Value):
     """Why an update has its status. Several of the fields can be set together, and all text is for display only."""
 
     code: ReasonCode = ReasonCode.NONE

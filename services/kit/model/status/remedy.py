@@ -28,7 +28,7 @@ class CommandKind(StrEnum):
     """A command for a shell on a particular host, or in a particular directory."""
 
 
-class SuggestedCommand(Value, frozen=True, kw_only=True):
+class SuggestedCommand(Value):
     """One command of a remedy. The commands can be alternatives, and some discard data, as the remedy's text explains."""
 
     kind: str
@@ -58,7 +58,7 @@ class HasRemedy(Protocol):
     def commands(self) -> tuple[SuggestedCommand, ...]: ...
 
 
-class Remedy(Value, frozen=True, kw_only=True):
+class Remedy(Value):
     """Advice, or a part of it, and the commands that it shows, in order."""
 
     text: str = ""

@@ -9,7 +9,7 @@ from swarmbus.kit.model.status.reasons import Reason, ReasonCode
 from swarmbus.kit.model.value import Value
 
 
-class VolumeWait(Value, frozen=True, kw_only=True):
+class VolumeWait(Value):
     """Why a task can't have exclusive access to a volume."""
 
     volume: str

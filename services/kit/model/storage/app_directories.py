@@ -46,7 +46,7 @@ class AppRole(StrEnum):
     """A scheduled job or a one-off task."""
 
 
-class AppDirectoryReport(Value, frozen=True, kw_only=True):
+class AppDirectoryReport(Value):
     """A node's report of a directory with data."""
 
     name: str
@@ -58,14 +58,14 @@ class AppDirectoryReport(Value, frozen=True, kw_only=True):
     """The node's path of ``KEPT_DIRECTORY``, if that exists."""
 
 
-class RetainedFiles(Value, frozen=True, kw_only=True):
+class RetainedFiles(Value):
     """The files of a finished task that wait on its node for the service's next task."""
 
     service_name: str
     path: str
 
 
-class ReleaseCheck(Value, frozen=True, kw_only=True):
+class ReleaseCheck(Value):
     """The parts of a task's next spec that decide what happens to its files."""
 
     image: str
@@ -73,7 +73,7 @@ class ReleaseCheck(Value, frozen=True, kw_only=True):
     mount_targets: tuple[str, ...]
 
 
-class ReleaseCheckResult(Value, frozen=True, kw_only=True):
+class ReleaseCheckResult(Value):
     conflicts: tuple[str, ...] = ()
     """The paths that both the application and the release have changed."""
     kept: tuple[str, ...] = ()

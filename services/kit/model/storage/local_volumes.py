@@ -53,7 +53,7 @@ _NON_LOCAL_FS_PREFIXES = ("nfs", "cifs", "smb", "ceph", "gluster", "fuse", "9p",
 """Prefixes of the file system types with which Docker's ``local`` driver mounts remote or temporary storage."""
 
 
-class HeldVolume(Value, frozen=True, kw_only=True):
+class HeldVolume(Value):
     """A volume as reported by its node."""
 
     name: str
@@ -65,7 +65,7 @@ class HeldVolume(Value, frozen=True, kw_only=True):
     size_bytes: int = 0
 
 
-class VolumeKey(Value, frozen=True, kw_only=True, order=True):
+class VolumeKey(Value, order=True):
     """Identifies a local volume name across nodes."""
 
     engine: str

@@ -61,7 +61,7 @@ _WITH_PIPEFAIL: Final = (
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}")
 
 
-class Pause(Value, frozen=True, kw_only=True):
+class Pause(Value):
     """The agent's reply to a backup's request for a pause."""
 
     ends_at: float = 0.0

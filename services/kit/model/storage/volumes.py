@@ -60,7 +60,7 @@ class PublicationState(IntEnum):
     """The driver must detach the volume from the node. The publication is then removed."""
 
 
-class AccessMode(Value, frozen=True, kw_only=True):
+class AccessMode(Value):
     """How a volume may be used."""
 
     scope: AccessScope = AccessScope.SINGLE_NODE
@@ -71,34 +71,34 @@ class AccessMode(Value, frozen=True, kw_only=True):
     mount_flags: tuple[str, ...] = ()
 
 
-class VolumeSecret(Value, frozen=True, kw_only=True):
+class VolumeSecret(Value):
     """A secret that is passed to the driver under a key."""
 
     key: str
     secret_id: SecretId
 
 
-class Topology(Value, frozen=True, kw_only=True):
+class Topology(Value):
     """A topology domain, such as ``region: r1`` with ``rack: 7``."""
 
     segments: dict[str, str] = {}
 
 
-class TopologyRequirement(Value, frozen=True, kw_only=True):
+class TopologyRequirement(Value):
     """The required and preferred topologies in which a volume is accessible."""
 
     requisite: tuple[Topology, ...] = ()
     preferred: tuple[Topology, ...] = ()
 
 
-class CapacityRange(Value, frozen=True, kw_only=True):
+class CapacityRange(Value):
     """A volume's minimum and maximum size. 0 means no limit."""
 
     required_bytes: int = 0
     limit_bytes: int = 0
 
 
-class VolumeSpec(Value, frozen=True, kw_only=True):
+class VolumeSpec(Value):
     """The desired state of a cluster volume. Only its labels and availability can change."""
 
     annotations: Annotations
@@ -112,7 +112,7 @@ class VolumeSpec(Value, frozen=True, kw_only=True):
     availability: VolumeAvailability = VolumeAvailability.ACTIVE
 
 
-class VolumeInfo(Value, frozen=True, kw_only=True):
+class VolumeInfo(Value):
     """The driver's response after it created the volume."""
 
     volume_id: str
@@ -124,7 +124,7 @@ class VolumeInfo(Value, frozen=True, kw_only=True):
     """The volume is accessible on nodes that match all segments of one entry. Empty means all nodes."""
 
 
-class Publication(Value, frozen=True, kw_only=True):
+class Publication(Value):
     """The state of a cluster volume on one node that it is published to."""
 
     node_id: NodeId
@@ -137,7 +137,7 @@ class Publication(Value, frozen=True, kw_only=True):
     """The driver's ID for the node. Stored here because the node might be removed before the volume is unpublished."""
 
 
-class VolumeDriverNode(Value, frozen=True, kw_only=True):
+class VolumeDriverNode(Value):
     """A volume driver that the agent found on its node."""
 
     name: str
@@ -148,7 +148,7 @@ class VolumeDriverNode(Value, frozen=True, kw_only=True):
     topology: Topology = Topology()
 
 
-class VolumeUse(Value, frozen=True, kw_only=True):
+class VolumeUse(Value):
     """The volume that was chosen for one of a task's mounts."""
 
     volume_id: VolumeId

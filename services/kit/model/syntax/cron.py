@@ -37,7 +37,7 @@ _SECOND = ("second", 0, 59)
 _FIELDS = (("minute", 0, 59), ("hour", 0, 23), ("day of month", 1, 31), ("month", 1, 12), ("day of week", 0, 7))
 
 
-class Cron(Value, frozen=True, kw_only=True):
+class Cron(Value):
     """A parsed expression."""
 
     minutes: tuple[int, ...]

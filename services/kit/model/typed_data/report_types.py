@@ -46,7 +46,7 @@ class NodeCapability(StrEnum):
     """The node can run build tasks, with all of their limits."""
 
 
-class TunnelReport(Value, frozen=True, kw_only=True):
+class TunnelReport(Value):
     """The state of a node's tunnel, which is reported only while the cluster has a site. The keys are node IDs."""
 
     port: int = 0
@@ -65,14 +65,14 @@ class TunnelReport(Value, frozen=True, kw_only=True):
         return bool(self.last_handshake_at or self.unreachable)
 
 
-class HostVolumeReport(Value, frozen=True, kw_only=True):
+class HostVolumeReport(Value):
     volumes: tuple[VolumeKey, ...] = ()
     """In order of priority, because a long list is truncated when it is stored. The order isn't stored."""
     is_complete: bool = False
     """Whether the node has no other host volumes."""
 
 
-class Downtime(Value, frozen=True, kw_only=True):
+class Downtime(Value):
     """A period in which a node didn't run, in seconds since the epoch by its own clock. The default means none."""
 
     since: Annotated[int, Meta(ge=0, le=1 << 36)] = 0
@@ -109,7 +109,7 @@ class BlockedRanges(NamedTuple):
         return sum(last - first + 1 for first, last in self.ranges)
 
 
-class FirewallReport(Value, frozen=True, kw_only=True):
+class FirewallReport(Value):
     blocks: frozenset[BlockedRanges] = frozenset()
     docker_nat: tuple[int, ...] = ()
     """The IP versions in which Docker's published ports bypass the rules for the host's own ports."""

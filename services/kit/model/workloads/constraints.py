@@ -32,7 +32,7 @@ class Operator(StrEnum):
     DIFFERENT = "!="
 
 
-class Constraint(Value, frozen=True, kw_only=True):
+class Constraint(Value):
     key: str
     operator: Operator
     value: str

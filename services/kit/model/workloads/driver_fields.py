@@ -12,12 +12,11 @@ from functools import cache
 from typing import Final
 
 import msgspec
-from msgspec import Struct
 
 from swarmbus.kit.model.specs import ContainerSpec, Mount, Privileges, TaskSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import without_pin_labels
-from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.value import FrozenStruct, Value
 from swarmbus.kit.model.workloads.build_tasks import BUILD_OPTION, NODES_OPTION, PROXY_OPTION
 from swarmbus.kit.model.workloads.confinement import CONFINED
 from swarmbus.kit.model.workloads.task_input import INPUT_OPTIONS
@@ -65,7 +64,7 @@ OPTIONS: Final[Mapping[str, frozenset[str]]] = {
 """Keys of ``driver_options``, by driver."""
 
 
-class Honoured(Struct, frozen=True, kw_only=True):
+class Honoured(FrozenStruct):
     """The fields that one driver supports."""
 
     container: frozenset[str]

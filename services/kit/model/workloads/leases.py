@@ -62,7 +62,7 @@ class LeaseAction(StrEnum):
     """Replaces the record if it still has ``record_version``."""
 
 
-class LeaseRequest(Value, frozen=True, kw_only=True):
+class LeaseRequest(Value):
     action: LeaseAction = LeaseAction.READ
     note: str | None = None
     """Replaces the task's note, with any action."""
@@ -71,7 +71,7 @@ class LeaseRequest(Value, frozen=True, kw_only=True):
     timeout_s: float = 5.0
 
 
-class LeaseTask(Value, frozen=True, kw_only=True):
+class LeaseTask(Value):
     """A task of the service and the scope that is assigned to a node and hasn't terminated."""
 
     task_id: str
@@ -81,7 +81,7 @@ class LeaseTask(Value, frozen=True, kw_only=True):
     """None if this leader has received none, or no request from the task within the lease's duration."""
 
 
-class LeaseReply(Value, frozen=True, kw_only=True):
+class LeaseReply(Value):
     """The state after the action, which is linearizable. The socket omits no field."""
 
     error: str = ""

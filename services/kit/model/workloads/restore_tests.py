@@ -17,7 +17,7 @@ ORIGINAL_LABEL: Final = "swarmbus.restore-test.original"
 """The service label that holds an ``OriginalTask`` as JSON. Only admins can set it."""
 
 
-class OriginalTask(Value, frozen=True, kw_only=True):
+class OriginalTask(Value):
     """The task that uses a tested volume."""
 
     service_id: str

@@ -36,13 +36,13 @@ _FILE_NAME: Final = rf"\A[A-Za-z0-9_][A-Za-z0-9_.+!-]{{0,199}}(\.conda|\.tar\.bz
 RuntimeName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z][a-z0-9_]{0,31}\Z")]
 
 
-class RuntimePackage(Value, frozen=True, kw_only=True):
+class RuntimePackage(Value):
     file_name: Annotated[str, msgspec.Meta(pattern=_FILE_NAME)]
     digest: Annotated[str, msgspec.Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
     size_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
 
 
-class Runtime(Value, frozen=True, kw_only=True):
+class Runtime(Value):
     packages: Annotated[tuple[RuntimePackage, ...], msgspec.Meta(min_length=1, max_length=PACKAGES_MAX)]
     glibc: tuple[int, int] = (2, 17)
     """The oldest version of glibc that the packages work with."""
@@ -53,7 +53,7 @@ class Runtime(Value, frozen=True, kw_only=True):
 NamedRuntimes = Annotated[dict[RuntimeName, Runtime], msgspec.Meta(min_length=1, max_length=RUNTIMES_MAX)]
 
 
-class RuntimeImage(Value, frozen=True, kw_only=True):
+class RuntimeImage(Value):
     """The part of a runtime image's config that nodes read. Decoding checks the limits of its fields."""
 
     runtimes: dict[str, NamedRuntimes]

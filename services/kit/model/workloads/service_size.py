@@ -19,7 +19,7 @@ from swarmbus.kit.model.workloads.scaling import get_active_autoscale, with_auto
 _NO_TARGETS = Autoscale(max_replicas=1)
 
 
-class DeclaredSize(Value, frozen=True, kw_only=True):
+class DeclaredSize(Value):
     """The size in a process's stack file, while a size that a user chose overrides it. This type is stored."""
 
     replicas: int

@@ -46,7 +46,7 @@ _ENTRY_LENGTH_MAX: Final = NAME_MAX + len("docker/")
 _TIME: Final = "%Y-%m-%d %H:%M:%S UTC"
 
 
-class StackEnd(Value, frozen=True, kw_only=True):
+class StackEnd(Value):
     """The contents of an expiry record."""
 
     stack: str

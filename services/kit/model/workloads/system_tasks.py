@@ -39,7 +39,7 @@ _IMAGES_VOLUME: Final = VolumeKey(engine="", name="images")
 """The image store writes to this volume's directory without mounting it."""
 
 
-class ImageStore(SystemTask, frozen=True, kw_only=True):
+class ImageStore(SystemTask):
     """The service that stores pushed images on every node."""
 
     KIND: ClassVar[str] = "image-store"
@@ -49,7 +49,7 @@ class ImageStore(SystemTask, frozen=True, kw_only=True):
         return _IMAGES_VOLUME
 
 
-class StackImageStore(SystemTask, frozen=True, kw_only=True):
+class StackImageStore(SystemTask):
     """The service that stores the images of stacks on every node."""
 
     KIND: ClassVar[str] = "stack-image-store"

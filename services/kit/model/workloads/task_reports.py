@@ -44,7 +44,7 @@ class InvalidStatusReport(ValueError):
     """A report is malformed or exceeds a limit. The message doesn't quote the report, which could contain a secret."""
 
 
-class StatusWarning(Value, frozen=True, kw_only=True):
+class StatusWarning(Value):
     """A problem that a task reports about itself."""
 
     code: str
@@ -54,7 +54,7 @@ class StatusWarning(Value, frozen=True, kw_only=True):
     remedy: str = ""
 
 
-class StatusReport(Value, frozen=True, kw_only=True):
+class StatusReport(Value):
     """The output of a status command."""
 
     warnings: tuple[StatusWarning, ...] = ()

@@ -10,7 +10,7 @@ from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.value import Value
 
 
-class TrafficHold(Value, frozen=True, kw_only=True):
+class TrafficHold(Value):
     service_id: ServiceId
     first_version: int
     """The first spec version whose tasks are held."""

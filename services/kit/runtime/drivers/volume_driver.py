@@ -22,7 +22,7 @@ RETRY_FIRST_S = 0.1
 RETRY_MAX_S = 600.0
 
 
-class DriverInfo(Value, frozen=True, kw_only=True):
+class DriverInfo(Value):
     """A driver's description of itself, from the ``info`` step."""
 
     protocol: int = PROTOCOL
@@ -37,7 +37,7 @@ class DriverInfo(Value, frozen=True, kw_only=True):
     topology: Topology = Topology()
 
 
-class VolumeDriverRequest(Value, frozen=True, kw_only=True):
+class VolumeDriverRequest(Value):
     """A request to a driver. Each step sets the fields that it needs, and omits the others."""
 
     protocol: int = PROTOCOL
@@ -57,7 +57,7 @@ class VolumeDriverRequest(Value, frozen=True, kw_only=True):
     read_only: bool = False
 
 
-class VolumeDriverResponse(Value, frozen=True, kw_only=True):
+class VolumeDriverResponse(Value):
     """A driver's response. Empty output is a response with all defaults."""
 
     volume_id: str = ""

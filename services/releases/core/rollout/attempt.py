@@ -7,12 +7,12 @@ from swarmbus.kit.model.value import Value
 from swarmbus.releases.core.rollout.precedent import Precedent
 
 
-class ReleaseAttempt(Value, frozen=True, kw_only=True):
+class ReleaseAttempt(Value):
     record: ReleaseRecord
     precedent: Precedent
     superseded: tuple[str, ...] = ()
 
 
-class ReleaseAttemptResult(Value, frozen=True, kw_only=True):
+class ReleaseAttemptResult(Value):
     error: ReleaseError | None = None
     """The error that stops the release. Without one, a release that is still active runs again."""

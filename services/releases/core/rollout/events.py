@@ -19,6 +19,7 @@ from swarmbus.kit.model.releases.records import ReleaseStatus, ReleaseStep, Sett
 from swarmbus.kit.model.rollback_data import CurrentMounts
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.releases.core.rollout.failures import PortFailure, TaskFailure
 
 # -- actions ----------------------------------------------------------------------------------------------------------
@@ -165,7 +166,7 @@ Action = (
 # -- events -----------------------------------------------------------------------------------------------------------
 
 
-class Snapshot(Struct, frozen=True, kw_only=True):
+class Snapshot(FrozenStruct):
     """The stack as ``Observe`` found it. Services, tasks, and diagnoses are keyed by service name."""
 
     at: float

@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Mapping, Sequence
 from itertools import takewhile
 
-from msgspec import Struct
-
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.port_protections import describe_kept_protections
@@ -25,6 +23,7 @@ from swarmbus.kit.model.releases.steps import has_step_result
 from swarmbus.kit.model.rollback_data import RESTORE_FLAG, describe_data_change, keep_current_data
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import FailureAction, MountType, UpdateState
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import is_migration, is_unscheduled_job
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_work
@@ -66,7 +65,7 @@ def _writes_data(spec: ServiceSpec) -> bool:
     return any(not mount.read_only and mount.type is not MountType.TMPFS for mount in spec.task.container.mounts)
 
 
-class FailedRelease(Struct, frozen=True, kw_only=True):
+class FailedRelease(FrozenStruct):
     plan: ReleasePlan
     status: ReleaseStatus
     snapshot: Snapshot

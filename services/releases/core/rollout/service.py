@@ -9,7 +9,6 @@ from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, assert_never
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.kit.convergence import verdicts
@@ -29,6 +28,7 @@ from swarmbus.kit.model.status.issues import describe_finding
 from swarmbus.kit.model.status.progress import Progress, Stage
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.status_reasons import get_update_reason, was_killed
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.completion import Completion, get_completion
 from swarmbus.kit.model.workloads.scaling import get_canary_status, is_asleep
 from swarmbus.releases.core.rollout import limits
@@ -68,7 +68,7 @@ RECONNECT_S: Final = 1.0
 _ABSENT: Final = frozenset({NodeState.UNKNOWN, NodeState.DISCONNECTED})
 
 
-class OtherServices(Struct, frozen=True, kw_only=True):
+class OtherServices(FrozenStruct):
     """The state of the other services of a release, as it affects one service."""
 
     has_turn: bool

@@ -20,12 +20,13 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.port_responses import Reach
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.progress import Progress
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.releases.core.rollout.crashes import CrashCount
 from swarmbus.releases.core.rollout.failures import Failure
 from swarmbus.releases.core.rollout.ports import PortChecks
 
 
-class Baseline(Struct, frozen=True, kw_only=True):
+class Baseline(FrozenStruct):
     """How a service worked before the release, which sets the standard for its verdict."""
 
     ports: Mapping[int, Reach]

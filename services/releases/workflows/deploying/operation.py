@@ -18,7 +18,7 @@ PROVIDER_TIMEOUT_S: Final = 7 * 86400.0
 """The timeout of a deployment that changes a provided object, which can copy all data of a database."""
 
 
-class PackedDeployment(Value, frozen=True, kw_only=True):
+class PackedDeployment(Value):
     stack: str
     request_id: str
     """The request ID of both the operation and its release."""
@@ -27,13 +27,13 @@ class PackedDeployment(Value, frozen=True, kw_only=True):
     """A compressed ``DeploymentRequest``. It has the values of secrets."""
 
 
-class ObjectChange(Value, frozen=True, kw_only=True):
+class ObjectChange(Value):
     verb: str
     noun: str
     name: str
 
 
-class DeploymentProgress(Value, frozen=True, kw_only=True):
+class DeploymentProgress(Value):
     """The checkpoint and the result of the operation. It has only names and IDs."""
 
     provided: tuple[ObjectChange, ...] = ()

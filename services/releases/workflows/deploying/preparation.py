@@ -67,7 +67,7 @@ from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 TOO_LARGE: Final = "the stack is too large to be recorded as a release"
 
 
-class UploadedStack(StackFile, frozen=True, kw_only=True, omit_defaults=True):
+class UploadedStack(StackFile, omit_defaults=True):
     """A stack whose services have their images. The fields that a message can't have are empty."""
 
     builds: None = None  # type: ignore[assignment]
@@ -84,7 +84,7 @@ class UploadedStack(StackFile, frozen=True, kw_only=True, omit_defaults=True):
         return replace(StackFile(**asdict(self)), builds={})
 
 
-class DeploymentRequest(Value, frozen=True, kw_only=True):
+class DeploymentRequest(Value):
     """The result of a command's work: parsing, building, and uploading."""
 
     file: UploadedStack

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from swarmbus.client.images import with_image
 from swarmbus.kit.model.apps.app import App
 from swarmbus.kit.model.releases.build_records import BuildRecord
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.spec.stack.build import ImageBuildOptions
 from swarmbus.spec.stack.file import StackFile
 
 
-class BuiltApp(Struct, frozen=True, kw_only=True):
+class BuiltApp(FrozenStruct):
     """The facts about a packaged source directory that a deployment prints and records."""
 
     tag: str

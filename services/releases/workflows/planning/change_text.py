@@ -14,13 +14,13 @@ from swarmbus.releases.workflows.planning.plan import DeploymentPlan
 _SUMMARY_PARTS_MAX: Final = 3
 
 
-class ImageChange(Value, frozen=True, kw_only=True):
+class ImageChange(Value):
     service: str
     old: str
     new: str
 
 
-class Preview(Value, frozen=True, kw_only=True):
+class Preview(Value):
     """A plan for the dashboard."""
 
     images: tuple[ImageChange, ...]

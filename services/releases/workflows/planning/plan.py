@@ -60,7 +60,7 @@ from swarmbus.spec.stack.networks import DEFAULT, StackNetwork
 from swarmbus.spec.stack.secret_changes import ObjectDeployStep
 
 
-class ServiceStep(Value, frozen=True, kw_only=True):
+class ServiceStep(Value):
     """The planned action for one service."""
 
     verb: PlanAction
@@ -84,7 +84,7 @@ class ServiceStep(Value, frozen=True, kw_only=True):
     """The number of replicas before the step, if the step updates a service that autoscales afterward."""
 
 
-class ManualChange(Value, frozen=True, kw_only=True):
+class ManualChange(Value):
     """A manual change to a service since its last deployment, and the effect of the deployment on that change."""
 
     service: str
@@ -98,7 +98,7 @@ class ManualChange(Value, frozen=True, kw_only=True):
     """The name of the author's account on its host, if known. It is only for display."""
 
 
-class TaskImpact(Value, frozen=True, kw_only=True):
+class TaskImpact(Value):
     """The effect of a deployment on a service's tasks."""
 
     started: int = 0
@@ -124,7 +124,7 @@ class TaskImpact(Value, frozen=True, kw_only=True):
         return other is not None and replace(self, places=other.places) == other
 
 
-class Access(Value, frozen=True, kw_only=True):
+class Access(Value):
     """One thing outside a stack that the stack uses or exposes."""
 
     kind: str
@@ -135,7 +135,7 @@ class Access(Value, frozen=True, kw_only=True):
     is_new: bool = True
 
 
-class DeploymentPlan(Value, frozen=True, kw_only=True):
+class DeploymentPlan(Value):
     """The steps of a deployment, in execution order."""
 
     stack: str

@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import cache
 
-from msgspec import Struct
-
 from swarmbus.client.api_part import import_attribute
 from swarmbus.client.client import Client
 from swarmbus.kit.features import load_parts
@@ -17,6 +15,7 @@ from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.published_addresses import PublishedAddress
 from swarmbus.kit.model.releases.records import HintScope, ReleasePlan, SettingsReport
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.context import Context
 from swarmbus.operations.stored.kinds import OperationsPart
 from swarmbus.releases.core.rollout.events import SettingsTarget
@@ -26,7 +25,7 @@ async def _find_nothing(*_: object) -> tuple[()]:
     return ()
 
 
-class ServerChecks(Struct, frozen=True, kw_only=True):
+class ServerChecks(FrozenStruct):
     has_settings: Callable[[ServiceSpec, ReleasePlan], bool] = lambda spec, plan: False
     """Returns whether ``check_settings`` applies to a service. Does no I/O."""
     check_settings: Callable[[Context, Sequence[SettingsTarget], HintScope], Awaitable[tuple[SettingsReport, ...]]] = (

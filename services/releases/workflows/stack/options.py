@@ -32,7 +32,7 @@ from swarmbus.spec.text_files import make_unreadable_file_problem
 FILE_BYTES_MAX: Final = 4 << 20
 
 
-class DeployOptions(Value, frozen=True, kw_only=True):
+class DeployOptions(Value):
     """The options of a deployment. They are documented in ``deploy_stack`` and ``deploy_directory``."""
 
     name: str = ""

@@ -17,6 +17,7 @@ from swarmbus.dispatcher.core.scheduler.node_index.free_resources import size_cl
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.specs import Platform
 from swarmbus.kit.model.states import PlacementStrategy, Protocol
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.constraints import Constraint
 
 GroupKey = tuple[ServiceId, int]
@@ -57,7 +58,7 @@ def build_requirements(amounts: Mapping[str, int]) -> tuple[ResourceRequirement,
     )
 
 
-class SchedulingGroup(Struct, frozen=True, kw_only=True, eq=False, gc=False):
+class SchedulingGroup(FrozenStruct, eq=False, gc=False):
     """The requirements that all tasks of a group share."""
 
     service: ServiceId

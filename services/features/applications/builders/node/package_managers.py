@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from msgspec import Struct, field
+from msgspec import field
 from msgspec.structs import replace
 
 from swarmbus.features.applications.builders.node.version_ranges import parse_version, satisfies_range
@@ -21,6 +21,7 @@ from swarmbus.features.applications.detection.node import (
 from swarmbus.features.applications.detection.node_workspaces import PNPM_WORKSPACE
 from swarmbus.features.applications.special_variables import DISABLE_FROZEN_LOCKFILE
 from swarmbus.kit.errors import InvalidArgument
+from swarmbus.kit.model.value import FrozenStruct
 
 _UNFROZEN: Final = {
     "npm": ("npm ci", "npm install"),
@@ -43,7 +44,7 @@ _YARN_VERSIONS: Final = {"4": "2", "5": "3", "6": "3"}
 """The major version of Yarn that writes each of the older lock file formats since Yarn 2."""
 
 
-class PackageInstaller(Struct, frozen=True, kw_only=True):
+class PackageInstaller(FrozenStruct):
     name: str
     package: str
     """The package in the npm registry that provides the executable."""

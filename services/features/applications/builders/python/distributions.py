@@ -14,6 +14,7 @@ from msgspec import Struct
 from packaging.utils import InvalidWheelFilename, canonicalize_name, parse_wheel_filename
 
 from packaging import tags
+from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.operations.packages.python_target import Target
 
 _RISCV_GLIBC: Final = 39
@@ -36,7 +37,7 @@ class PackageFile(Struct, frozen=True):
         return unquote(urlsplit(self.url).path.rpartition("/")[2])
 
 
-class Package(Struct, frozen=True, kw_only=True):
+class Package(FrozenStruct):
     """One version of a package, and the files from which it can be installed."""
 
     name: str

@@ -18,7 +18,7 @@ from swarmbus.kit.model.workloads.system_tasks import is_system_service
 from swarmbus.kit.state.view import StoreView
 
 
-class Proposal(Value, frozen=True, kw_only=True):
+class Proposal(Value):
     """Settings that replace the current ones once they work, so that a typo never stops deployments."""
 
     settings: FollowSettings
@@ -27,7 +27,7 @@ class Proposal(Value, frozen=True, kw_only=True):
     rejection: str = ""
 
 
-class Attempt(Value, frozen=True, kw_only=True):
+class Attempt(Value):
     number: int = 0
     state: FollowState = FollowState.WAITING
     commit: str = ""
@@ -42,7 +42,7 @@ class Attempt(Value, frozen=True, kw_only=True):
     output: str = ""
 
 
-class Follow(Value, frozen=True, kw_only=True):
+class Follow(Value):
     app: str
     name: str
     """The name of the follower's user, service, and secret. It is partly random, so no operator can take it first."""
