@@ -147,7 +147,7 @@ def _collect_dependency_files(system: TargetPlatform) -> Iterator[Iterator[tuple
     """Provide the files of all packages that swarmbus needs on a system, with paths relative to ``site-packages``."""
     packages = tuple(_walk_dependencies("swarmbus"))
     if can_use_local_packages(system):
-        yield (file for package in packages for file in _list_package_files(package))
+        yield (*_list_package_files(package) for package in packages)
         return
     ensure_uv(RuntimeRequest(cache=get_cache_directory(), clock=SystemClock(), report=lambda _: None))
     own = packages[0]

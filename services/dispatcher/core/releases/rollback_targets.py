@@ -199,7 +199,7 @@ def find_authorship(
     by_admin = unchanged & (protected | _list_inherited(earlier, plan))
     others = [each for each in services if each.name in specs and each.name not in by_admin][:CHECKED_OBJECTS_MAX]
     current = (check.find_grant(each) for each in others)
-    dropped = (grant for name in specs for grant in list_dropped_grants(state, name))
+    dropped = (*list_dropped_grants(state, name) for name in specs)
     return Authorship(
         by_admin=tuple(sorted(by_admin)),
         protected=tuple(sorted(protected)),

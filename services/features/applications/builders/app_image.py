@@ -103,9 +103,8 @@ def pack_files(
     for architecture, trees in runtimes.items():
         owners = {name: tree for tree in trees for name in sorted(walk_files(tree), key=os.fsencode)}
         chunks = [
-            digest
+            *_add_runtime(blobs, tree, [name for name, owner in owners.items() if owner is tree], cache)
             for tree in trees
-            for digest in _add_runtime(blobs, tree, [name for name, owner in owners.items() if owner is tree], cache)
         ]
         has_python = any(os.path.lexists(tree / "bin" / "python") for tree in trees)
         parts[architecture] = {"app": app} | ({"python" if has_python else "runtime": chunks} if chunks else {})

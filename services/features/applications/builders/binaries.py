@@ -75,7 +75,7 @@ def check_binaries(
     uploaded = {path.name for path in binaries.values()} | {"libstdc++.so.6", *supplied}
     if foreign := [name for name, found in packages.items() if architecture not in found]:
         yield f"binaries in {', '.join(foreign[:_LISTED_MAX])} don't run on {architecture} nodes\n  hint: {_HINT}"
-    for path in (path for found in packages.values() for path in found.get(architecture, ())):
+    for path in (*found.get(architecture, ()) for found in packages.values()):
         glibc, libraries = find_system_requirements([path], uploaded)
         if glibc > available > 0:
             problem = f"{path.name} needs glibc 2.{glibc}, but a node has 2.{available}"

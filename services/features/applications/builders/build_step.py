@@ -71,7 +71,7 @@ _LAYOUT: Final = 3
 
 def list_build_commands(request: BuildRequest, toolchains: Sequence[Toolchain]) -> list[BuildCommand]:
     """Return an application's build commands in the order in which they run."""
-    defaults = [command for each in toolchains for command in each.build_commands]
+    defaults = [*each.build_commands for each in toolchains]
     return [
         *(command for each in toolchains for command in each.install_commands),
         *([BuildCommand(request.command)] if request.command else defaults),
@@ -202,9 +202,7 @@ def _defer_inlined_variables(request: BuildRequest, directory: Path) -> None:
 
 def _check_for_host_credentials(toolchains: Sequence[Toolchain], directory: Path) -> None:
     """Raise FailedPrecondition if a build's output contains a credential from the deployer's variables."""
-    for name, value in (
-        item for each in toolchains for item in select_credentials(each.host_env, each.secrets).items()
-    ):
+    for name, value in (*select_credentials(each.host_env, each.secrets).items() for each in toolchains):
         files = read_searched_files(directory, list_built_files(directory))
         if found := next((path for path, content in files if os.fsencode(value) in content), ""):
             raise FailedPrecondition(

@@ -107,7 +107,7 @@ def _list_link_scripts(tree: Path, resolution: Resolution) -> Iterator[BuildComm
 
 def _omit_compilers(resolution: Resolution, names: list[str]) -> list[LockedPackage]:
     used = {*names, *_COMPILER_LIBRARIES} - _COMPILERS
-    while added := {each for name in used for each in resolution.dependencies.get(name, ())} - used:
+    while added := {*resolution.dependencies.get(name, ()) for name in used} - used:
         used |= added
     return [each for each in resolution.list_oldest_first() if each.name in used]
 

@@ -116,7 +116,7 @@ def pack_app_files(
         own,
         {architecture: [*trees, *changes] for architecture, trees in _merge_runtimes(toolchains).items()},
         env={name: value for each in toolchains for name, value in each.task_env.items()},
-        path=[name for each in toolchains for name in each.task_path],
+        path=[*each.task_path for each in toolchains],
         cache=cache,
     )
 
@@ -197,4 +197,4 @@ def _merge_runtimes(toolchains: Sequence[Toolchain]) -> dict[str, list[Path]]:
     if not common:
         listed = "; ".join(f"{each.summary}: {' and '.join(each.runtimes)}" for each in restricted)
         raise FailedPrecondition(f"the application's runtimes have no architecture in common ({listed})")
-    return {name: [path for each in restricted for path in each.runtimes[name]] for name in common}
+    return {name: [*each.runtimes[name] for each in restricted] for name in common}

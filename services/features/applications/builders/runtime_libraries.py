@@ -38,7 +38,7 @@ def add_runtime_libraries(request: BuildRequest, toolchains: Sequence[Toolchain]
         return list(toolchains)
     runtimes, warnings = dict(owner.runtimes), owner.warnings
     for architecture, own in owner.runtimes.items():
-        if missing := _list_missing([tree for each in toolchains for tree in each.runtimes.get(architecture, ())]):
+        if missing := _list_missing([*each.runtimes.get(architecture, ()) for each in toolchains]):
             try:
                 runtimes[architecture] = (*own, copy_libraries(request, missing, architecture))
             except Unavailable as error:
@@ -65,7 +65,7 @@ def _list_missing(trees: Sequence[Path]) -> list[str]:
     missing: set[str] = set()
     for tree in (each for each in trees if not (each / PREFIX_DIRECTORY).is_dir()):  # Listed packages are complete.
         binaries = select_binaries(tree, walk_files(tree)).values()
-        needed = {name for each in binaries for name in read_elf_requirements(each)[1]}
+        needed = {*read_elf_requirements(each)[1] for each in binaries}
         if "libstdc++.so.6" in needed:
             needed.add("libgcc_s.so.1")
         missing |= (needed & SUPPLIED_LIBRARIES) - {each.name for each in binaries}

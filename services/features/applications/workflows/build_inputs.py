@@ -136,7 +136,7 @@ async def check_promoted_inputs(
     records = await fetch_build_records(context, source, build)
     own = (await fetch_app(context.client, target)).environment
     names = set(list_stale_inputs(records, promoted, own))
-    if unknown := [x for digest, each in group_by_build(build).items() if _is_unknown(records, digest) for x in each]:
+    if unknown := [*each for digest, each in group_by_build(build).items() if _is_unknown(records, digest)]:
         names.update(list_stale_inputs({}, unknown, get_app_variables(unknown[0])))
     running = [process.spec for process in await list_app_processes(context, target)]
     for built, replaced in product(records.values(), (await fetch_build_records(context, target, running)).values()):

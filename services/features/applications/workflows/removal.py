@@ -186,7 +186,7 @@ async def remove_data(context: Context, plan: RemovalPlan) -> None:
         if key in plan.volumes or key.name in directories:  # A process can write its first file as it stops.
             note(f"deleting the files in {key.name}")
             await removal.remove_volume(context, key.name, key.engine)
-    await _remove_certificates(context, (name for x in plan.services for name in get_acme_hosts_by_secret(x.spec)))
+    await _remove_certificates(context, (*get_acme_hosts_by_secret(x.spec) for x in plan.services))
     if (await fetch_app(context.client, plan.app)).entries:
         await update_app(context.client, plan.app, lambda old: AppChange(remove=tuple(old.entries.values())))
 

@@ -99,7 +99,7 @@ class RollbackGuard:
         if self._skipped_changes and all(each.spec is None or each.verb is PlanAction.LEAVE for each in steps):
             raise self._build_error(self._skipped_changes[0])
         running = [each.old for each in steps if each.old is not None and is_long_running(each.old)]
-        in_use = {data for each in running for data in map_written_data(each)}
+        in_use = {*map_written_data(each) for each in running}
         leaving = [each for each in steps if each.old in running and not (each.spec and is_long_running(each.spec))]
         for step in steps:
             if step.spec is None or not is_long_running(step.spec) or step.old in running:

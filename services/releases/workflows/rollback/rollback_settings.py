@@ -63,7 +63,7 @@ class _EarlierSettings:
     def build_change(self) -> AppChange:
         """Return the change that restores the record. Paths whose data is already on a volume stay persistent."""
         kept = {Maintenance().key}
-        used = {path for each in self._processes for path in list_volume_paths(each.spec)}
+        used = {*list_volume_paths(each.spec) for each in self._processes}
         declared = self._variables.environment.get(PERSISTENT_PATHS, "").split(",")
         if used - {get_entry_path(entry.strip()) for entry in declared}:
             kept.add(Variable(name=PERSISTENT_PATHS).key)

@@ -192,13 +192,13 @@ class TargetSearch:
     async def _build_target(self, release: Release) -> RollbackTarget:
         plan = await self._fetch_plan(release)
         latest = {} if self._current is None else (await self._fetch_plan(self._current)).specs
-        known = {name for each in self._history if each.number >= release.number for name in each.one_time}
+        known = {*each.one_time for each in self._history if each.number >= release.number}
         services = {each.name: each for each in self._existing}
         specs = {**{name: each.spec for name, each in services.items()}, **plan.specs}
         once = {name: spec for name, spec in specs.items() if get_permitted_completion(spec) is Completion.ONCE}
         ids = tuple(services[name].id for name in once if name in services)
         tasks = await self._context.client.tasks.list(Filters(service_ids=ids)) if ids else ()
-        needs = (need for spec in specs.values() for need in spec.depends_on)
+        needs = (*spec.depends_on for spec in specs.values())
         known.update(each.service for each in needs if each.condition is DependencyCondition.COMPLETED)
         for name, spec in once.items():
             own = (each for each in tasks if name in services and each.service_id == services[name].id)

@@ -85,7 +85,7 @@ def ensure_host_node(request: BuildRequest, wanted: str, local: NodeInstallation
 
 
 def _select_for_host(wanted: str, *majors: range) -> CondaSelection:
-    return CondaSelection(_RECIPE, [x for each in majors for x in convert_range(wanted, each)], get_host_platform())
+    return CondaSelection(_RECIPE, [*convert_range(wanted, each) for each in majors], get_host_platform())
 
 
 def ensure_pinned_node(

@@ -169,7 +169,7 @@ def predict_foreign_modules(request: BuildRequest) -> str:
     ):
         return ""
     project = _read_project(request)
-    native = _NATIVE_PACKAGES & {name for each in project.packages.values() for name in each.dependencies}
+    native = _NATIVE_PACKAGES & {*each.dependencies for each in project.packages.values()}
     if not native or project.standalone or project.tokens & _OTHER_PROGRAMS or is_static_site(request.start_commands):
         return ""
     settings = [_read_registry_settings(request), *map("=".join, {**os.environ, **request.env}.items())]
@@ -508,7 +508,7 @@ def _list_commands(
         if manager.lock
         else ""
     )
-    members = tuple(each for path in project.used for each in run_script(project.members[path].build_script, path))
+    members = tuple(*run_script(project.members[path].build_script, path) for path in project.used)
     # The root's build script usually builds every member, which is more than one member's processes need.
     runs_in_member = all(line.startswith("cd ") for line in request.start_commands) and package.build_script == "build"
     finish = [BuildCommand(_COPY_NEXT_ASSETS, label="copy assets")] if NEXT_SERVER in project.tokens else []
@@ -600,7 +600,7 @@ def _can_prune(project: _Project, directory: Path) -> bool:
         "/".join(each.rpartition("node_modules/")[2].split("/")[: 1 + ("@" in each)]) for each in project.tokens
     }
     programs = {posixpath.basename(each) for each in project.tokens if "/" not in each or ".bin/" in each}
-    production = {name for each in project.packages.values() for name in each.dependencies}
+    production = {*each.dependencies for each in project.packages.values()}
     if programs & _MIGRATION_TOOLS:
         named |= set(_CONFIG_LOADERS)
     if programs & {"nodemon", "ts-node", "ts-node-dev"} and any(each.endswith(".ts") for each in project.tokens):

@@ -108,4 +108,4 @@ def _expand_group(groups: Mapping[str, Any], name: str) -> tuple[str, ...]:
         entries = groups[current] if isinstance(groups[current], list) else []
         included = [get_table(each).get("include-group") for each in entries]
         names += [each for each in groups if each in included and each not in names]
-    return tuple(line for each in names for line in _list_lines(groups[each]))
+    return tuple(*_list_lines(groups[each]) for each in names)

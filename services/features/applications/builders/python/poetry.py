@@ -110,7 +110,7 @@ def _select_packages(
             continue
         selected[dependency.name] = package
         extras = {canonicalize_name(name): lines for name, lines in get_table(package, "extras").items()}
-        lines = [line for extra in dependency.extras for line in extras.get(canonicalize_name(extra), ())]
+        lines = [*extras.get(canonicalize_name(extra), ()) for extra in dependency.extras]
         enabled = {canonicalize_name(re.split(r"[^\w.-]", line)[0]) for line in lines}
         pending += [
             each
@@ -140,7 +140,7 @@ def _find_locked_package(lock: Mapping[str, Any], wanted: _Dependency, target: T
 
 def _list_direct_dependencies(directory: Path, extras: Sequence[Extra]) -> list[_Dependency]:
     found = _list_main_dependencies(directory)
-    for entry in (entry for each in extras for entry in each.entries):
+    for entry in (*each.entries for each in extras):
         added = [_convert_requirement(Requirement(entry))] if isinstance(entry, str) else _parse_dependencies(entry)
         found += [each._replace(table={**each.table, "optional": False}) for each in added]
     return found

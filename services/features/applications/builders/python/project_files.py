@@ -73,7 +73,7 @@ def find_unlocked_file(lock: Path, project: Path) -> Path | None:
 def list_entered_directories(commands: Sequence[str]) -> list[Path]:
     """Return the relative directories in which commands run or find their application object, and their parents."""
     names = [name for line in commands for name in _CHANGES_DIRECTORY.findall(line) if ".." not in name]
-    names += [name for line in commands for name in re.findall(r"""[\s"'](\w+)\.[\w.]+:[A-Za-z_]""", line)]
+    names += [*re.findall(r"""[\s"'](\w+)\.[\w.]+:[A-Za-z_]""", line) for line in commands]
     paths = (Path(name) for name in names if len(name) <= _PATH_LENGTH_MAX)
     return list(dict.fromkeys(each for path in paths for each in (path, *path.parents[:-1])))
 

@@ -135,7 +135,7 @@ class Resolver:
             )
             for each in self.read_lists(target)
         ]
-        return Resolution([p for each in parts for p in each.packages], [p for each in parts for p in each.unusable])
+        return Resolution([*each.packages for each in parts], [*each.unusable for each in parts])
 
     def _apply_changes(self, listed: RequirementList, excluded: Sequence[str]) -> RequirementList:
         """Replace packages in a list, so that they fit the others. If that isn't possible, leave them for later."""
@@ -177,7 +177,7 @@ class Resolver:
 
     def list_options(self, target: Target) -> list[str]:
         """Return the lines that specify where packages come from."""
-        options = dict.fromkeys(option for each in self.read_lists(target) for option in each.options)
+        options = dict.fromkeys(*each.options for each in self.read_lists(target))
         return [each for each in options if not each.startswith(("--require-hashes", "--no-binary", "--only-binary"))]
 
     def resolve_list(
@@ -196,7 +196,7 @@ class Resolver:
         is_update = request.updates_runtimes and bool(target.abi)
         preferred = {} if is_update else pin.read_versions(request)
         mutable = [line for line in wanted.lines if _REMOTE_URL.search(line) and not _PINNED_COMMIT.search(line)]
-        sources = [each for project in projects for each in _list_source_tables(project)]
+        sources = [*_list_source_tables(project) for project in projects]
         if is_update or mutable or any("git" in each or "url" in each for each in sources):
             names = (each.name for each in map(parse_requirement, mutable) if each is not None)
             flags = ["--refresh"] if is_update else [f"--refresh-package={name}" for name in names]
@@ -242,7 +242,7 @@ class Resolver:
         except _IncompleteResolution as incomplete:
             return incomplete.resolution
         packages = self._read_entry(entry)
-        flags = [flag for each in packages for flag in each.refresh_flags]
+        flags = [*each.refresh_flags for each in packages]
         # Skip the refresh if the target has no ABI. Such a target is used only to choose a Python version.
         if not flags or not target.abi:
             return Resolution(packages, [])

@@ -99,7 +99,7 @@ def list_native_files(directory: Path) -> list[Path]:
 def _import_from_app_files(target: Path, package: Package, project: Path, workspace: Workspace) -> None:
     """Replace a project's installed modules with a .pth file, unless its build generated some of them."""
     tops = [each for each in target.iterdir() if each.name != "bin" and each.suffix != ".dist-info"]
-    installed = {name for top in tops for name in _list_files(top)}
+    installed = {*_list_files(top) for top in tops}
     uploaded = set(workspace.request.files)
     prefix = project.relative_to(workspace.directory)
     for root in (prefix, prefix / "src", *(prefix / each.name for each in sorted(project.iterdir()) if each.is_dir())):

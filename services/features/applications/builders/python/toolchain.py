@@ -119,7 +119,7 @@ def _build_with_extras(
             error = build_unusable_error(unusable, architectures)
             error.add_note(f"the application uses Python {choice.interpreter.target.full_version} ({choice.reason})")
             hint = suggest_version(workspace, resolver, list(architectures.nodes), choice.interpreter)
-            if hint := hint or suggest_package_changes(request.env, (x for each in unusable.values() for x in each)):
+            if hint := hint or suggest_package_changes(request.env, (*each for each in unusable.values())):
                 error.add_note(hint)
             raise error
         trees = {each: builder.build(plan) for each, plan in plans.items()}
@@ -215,7 +215,7 @@ def _warn_about_unpinned_packages(resolver: Resolver, target: Target) -> Iterato
     risk = "a later deployment may get different versions"
     if file.name == PYPROJECT:
         yield f"{file.name} has no lock file that swarmctl reads: {risk}\n  hint: run `uv lock` or `poetry lock`"
-    elif loose := [package for each in resolver.read_lists(target) for package in each.list_unpinned_packages()]:
+    elif loose := [*each.list_unpinned_packages() for each in resolver.read_lists(target)]:
         # Don't suggest `uv pip compile`. It drops private indexes, so a private name could install a public package.
         hint = "run `pipenv lock`" if file.name == "Pipfile" else "add an exact version to each, as in NAME==1.2.3"
         yield f"{file.name} does not pin {format_names(loose)}: {risk}\n  hint: {hint}"

@@ -104,7 +104,7 @@ def parse_resolution_error(stderr: str, target: Target) -> UnusablePackage | Non
         reason = "is not in the package index" if found["version"] else "has no version that matches the requirement"
         return UnusablePackage(found["name"], _format_label(found), reason, remedy)
     needed = {each["name"] for each in _DEPENDENCY.finditer(text)}
-    pins = (each for clause in _REQUIRED.findall(text) for each in _PIN.finditer(clause))
+    pins = (*_PIN.finditer(clause) for clause in _REQUIRED.findall(text))
     if found := next((each for each in pins if each["name"] in needed), None):
         reason, remedy = "conflicts with another package", "resolve the conflict between the requirements"
         return UnusablePackage(found["name"], _format_label(found), reason, remedy, summarize_output(stderr))

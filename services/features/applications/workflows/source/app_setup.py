@@ -283,7 +283,7 @@ async def _apply(
         await _store(context, stack, keys)
         await databases.create()
         keys = []
-    addresses = [name for each in items if Fixable.HOST in each.fixes for name in each.values]
+    addresses = [*each.values for each in items if Fixable.HOST in each.fixes]
     is_copied = bool(addresses and app.programs) and await _has_address_of_operator(context, file, stack)
     untrusted = {*_list_derived(stack.variables, {**each.values for each in items}), *(addresses if is_copied else ())}
     variables = (
