@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from swarmbus.cli.formatting.metrics_table import format_amount, format_error_ratio, format_latency
 from swarmbus.cli.formatting.output import format_table_lines
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.status.health_summary import RANKS
 from swarmbus.kit.model.syntax.time_format import format_size
 
@@ -78,10 +79,9 @@ def _format_node_load(dashboard: DashboardState, node: Mapping[str, Any]) -> str
 
 def _format_node_services(dashboard: DashboardState, node_id: str) -> list[StyledTextSegment]:
     """Return a node's services with their task counts, least healthy first."""
-    found: defaultdict[str, list[str]] = defaultdict(list)
-    for task in dashboard["tasks"]:
-        if task["node"] == node_id and task["wanted"]:
-            found[task["service"]].append(task["standing"])
+    found = group_values(
+        (task["service"], task["standing"]) for task in dashboard["tasks"] if task["node"] == node_id and task["wanted"]
+    )
     worst = {name: min(standings, key=RANKS.__getitem__) for name, standings in found.items()}
     return [
         StyledTextSegment(name + (f"×{len(found[name])}" if len(found[name]) > 1 else ""), worst[name])

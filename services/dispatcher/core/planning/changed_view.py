@@ -8,6 +8,7 @@ from typing import cast
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey
 from swarmbus.dispatcher.core.planning.slot_index import ServiceSlotsView, TaskSlotIndex
 from swarmbus.dispatcher.core.planning.time_slicing import BATCH_SIZE, Slices, iter_batches, run_to_completion
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import Cluster, LocalVolume, Object, Secret, Service, SpecVersion, Task
 from swarmbus.kit.model.states import Protocol
@@ -247,8 +248,4 @@ def get_change_action(old: Object | None, new: Object | None) -> Action:
 
 
 def _group_tasks_by_node(tasks: Iterable[Task | None]) -> dict[NodeId, list[Task]]:
-    found: dict[NodeId, list[Task]] = {}
-    for task in tasks:
-        if task is not None and task.node_id is not None:
-            found.setdefault(task.node_id, []).append(task)
-    return found
+    return group_values((task.node_id, task) for task in tasks if task is not None and task.node_id is not None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.releases.build_records import BuildVariables
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.text import parse_assignments
@@ -22,10 +23,11 @@ Values = Mapping[str, Sequence[str]]
 
 def collect_values(specs: Iterable[ServiceSpec], variables: Mapping[str, str]) -> Values:
     """Return the values from the stack file, or else from ``swarmctl env``. A build can't expand a template."""
-    found: dict[str, list[str]] = {}
-    for spec in specs:
-        for name, value in parse_assignments(without_app_variables(spec).task.container.env).items():
-            found.setdefault(name, []).append("{{}}" if "{{" in value else value)
+    found = group_values(
+        (name, "{{}}" if "{{" in value else value)
+        for spec in specs
+        for name, value in parse_assignments(without_app_variables(spec).task.container.env).items()
+    )
     return found | {name: [value] for name, value in variables.items()}
 
 

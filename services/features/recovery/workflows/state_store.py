@@ -31,6 +31,7 @@ from swarmbus.features.volume_backups.core.cluster_location import ClusterDestin
 from swarmbus.kit.errors import DataLoss, FailedPrecondition, NotFound, Unavailable
 from swarmbus.kit.messages.backup import BackupItem
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.liveness import is_task_serving
 from swarmbus.kit.model.objects import Object
@@ -237,9 +238,8 @@ async def _find_images(
 async def restore_images(context: Context, destination: ClusterDestination, state: SavedState) -> dict[str, str]:
     """Write a state's images to the image stores of one node, and return the problem of each image that is missing."""
     problems = dict.fromkeys(state.missing_images, "the backup does not have it")
-    batches: dict[tuple[bool, str], list[str]] = {}
-    for each in state.images:  # Current images come first, because the space may not suffice for all.
-        batches.setdefault((not each.is_current, each.cluster_id), []).append(each.name)
+    # Current images come first, because the space may not suffice for all.
+    batches = group_values(((not each.is_current, each.cluster_id), each.name) for each in state.images)
     for (_, cluster_id), names in sorted(batches.items()):
         request = store.RestoreImages(to=_locate_cluster(destination, cluster_id), images=tuple(names))
         problems |= (await run_request(context, destination, request)).problems
