@@ -18,7 +18,7 @@ _VOLATILE_MOUNT_POINTS: Final = frozenset({"/run", "/dev", "/dev/shm"})  # noqa:
 """Every boot empties these file systems, so they have no data to protect."""
 
 
-class SourceState(Value, frozen=True, kw_only=True):
+class SourceState(Value):
     """The state of a path on this node."""
 
     identity: str = ""
@@ -44,7 +44,7 @@ class SourceState(Value, frozen=True, kw_only=True):
 MISSING: Final = SourceState()
 
 
-class SourceRecord(Value, frozen=True, kw_only=True):
+class SourceRecord(Value):
     """The history of a path on this node. Without any field set, its first task has yet to create it."""
 
     accepted: SourceState | None = None

@@ -22,7 +22,7 @@ CGROUP_ROOT = "/sys/fs/cgroup/"
 _CGROUP_LEVELS_MAX = 16
 
 
-class TaskEndpoint(Value, frozen=True, kw_only=True):
+class TaskEndpoint(Value):
     """A port of a task that clients must reach through a gateway."""
 
     protocol: Protocol
@@ -33,7 +33,7 @@ class TaskEndpoint(Value, frozen=True, kw_only=True):
     """Whether the other containers on the same bridge may connect."""
 
 
-class TaskSource(Value, frozen=True, kw_only=True):
+class TaskSource(Value):
     """Identifies the packets that a task sends."""
 
     cgroups: tuple[str, ...] = ()
@@ -42,7 +42,7 @@ class TaskSource(Value, frozen=True, kw_only=True):
     """The IP addresses, or ranges that contain them, with which its packets arrive from another network namespace."""
 
 
-class BlockedTask(Value, frozen=True, kw_only=True):
+class BlockedTask(Value):
     source: TaskSource
     allowed_hosts: tuple[str, ...]
 

@@ -25,7 +25,7 @@ FREE_FRACTION_MIN: Final = 0.1
 """Retained logs leave ``FREE_BYTES_MIN`` or this fraction of the disk free, whichever is less."""
 
 
-class LogSource(Value, frozen=True, kw_only=True):
+class LogSource(Value):
     """The task that wrote a log. It is stored with the log, because the cluster deletes its own record."""
 
     task_id: TaskId
@@ -38,7 +38,7 @@ class LogSource(Value, frozen=True, kw_only=True):
     """Whether only admins may read the log after the service is removed."""
 
 
-class LogSegment(Value, frozen=True, kw_only=True):
+class LogSegment(Value):
     """The header of a file with consecutive lines of one task."""
 
     source: LogSource

@@ -25,7 +25,7 @@ _MARK_BYTES = re.compile(_MARK.pattern.encode())
 _Change = Callable[[str], str]
 
 
-class PortNeed(Value, frozen=True, kw_only=True):
+class PortNeed(Value):
     """A port that a task needs to listen on."""
 
     name: str = ""

@@ -37,7 +37,7 @@ TIME_STEP_S = 86_400.0
 NOTES_MAX = 2 * VOLUMES_MAX
 
 
-class ScannedVolume(Value, frozen=True, kw_only=True):
+class ScannedVolume(Value):
     """A volume that a scan found."""
 
     name: str
@@ -52,7 +52,7 @@ class ScannedVolume(Value, frozen=True, kw_only=True):
     """Whether the volume has no files, or None if its directory can't be inspected."""
 
 
-class VolumeScanResult(Value, frozen=True, kw_only=True):
+class VolumeScanResult(Value):
     """The result of scanning one storage location: the node's volume directory or a container engine."""
 
     engine: str = ""
@@ -63,7 +63,7 @@ class VolumeScanResult(Value, frozen=True, kw_only=True):
     """Names of volumes that exist but can't be read."""
 
 
-class LocalVolumeRecord(Value, frozen=True, kw_only=True):
+class LocalVolumeRecord(Value):
     """The recorded state of a volume. It is stored on disk so that it survives a restart."""
 
     held: HeldVolume

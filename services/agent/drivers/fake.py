@@ -112,7 +112,7 @@ OPTIONS = (
 LINES_PER_BATCH = 256
 
 
-class _FakeTaskBehavior(Value, frozen=True, kw_only=True):
+class _FakeTaskBehavior(Value):
     prepare_delay: float
     fail_prepare: str
     retry_prepare: int
@@ -139,7 +139,7 @@ class _FakeTaskPhase(StrEnum):
     ENDED = "ended"
 
 
-class _FakeTaskRecord(Value, frozen=True, kw_only=True):
+class _FakeTaskRecord(Value):
     """A task's state, stored in memory and in its file."""
 
     phase: _FakeTaskPhase

@@ -24,7 +24,7 @@ _BIND_RESOLVER_SCRIPT: Final = f'"$0" --bind "$1" {RESOLVER} || exit {LAUNCH_FAI
 """
 
 
-class TaskNetworkNamespace(Value, frozen=True, kw_only=True):
+class TaskNetworkNamespace(Value):
     """A task's network namespace and address."""
 
     namespace: str

@@ -26,7 +26,7 @@ LAST_PORT: Final = 29999
 _COUNT: Final = LAST_PORT - FIRST_PORT + 1
 
 
-class ChosenPort(Value, frozen=True, kw_only=True):
+class ChosenPort(Value):
     """A required port and the number that was allocated to it."""
 
     need: PortNeed

@@ -22,7 +22,7 @@ from swarmbus.kit.runtime.drivers.driver_executable import find_driver_executabl
 RETRY_S = 5.0
 
 
-class SecretRequest(Value, frozen=True, kw_only=True, omit_defaults=False):
+class SecretRequest(Value, omit_defaults=False):
     """The JSON request that the agent passes to a secret driver's executable."""
 
     protocol: int = 1

@@ -44,7 +44,7 @@ DATABASE_KIND: Final = "database"
 _DAMAGED_COPIES_MAX: Final = 5
 
 
-class _Details(Value, frozen=True, kw_only=True):
+class _Details(Value):
     """The value of ``DataItem.details``, which is stored. Without a point, only a preview is recreated."""
 
     point: RecoveryPoint | None = None

@@ -10,13 +10,13 @@ from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.value import Value
 
 
-class ListDatabasesRequest(Value, frozen=True, kw_only=True):
+class ListDatabasesRequest(Value):
     """Get one database or, without a name, all of them. Those of other users' stacks are omitted."""
 
     name: str = ""
 
 
-class DatabaseList(Value, frozen=True, kw_only=True):
+class DatabaseList(Value):
     records: tuple[DatabaseRecord, ...] = ()
     has_hidden_clients: bool = False
     """Whether the requested database is attached to a service or an application that the user can't see."""

@@ -43,7 +43,7 @@ class Engine(StrEnum):
     VALKEY = "valkey"
 
 
-class Instance(Value, frozen=True, kw_only=True):
+class Instance(Value):
     """One history of data. A restore, a fork, and an upgrade each start a new one, so no two share an archive."""
 
     major_version: int
@@ -59,7 +59,7 @@ class Instance(Value, frozen=True, kw_only=True):
     """The generation whose last primary was in slot 1 when the data became single again. No other can start alone."""
 
 
-class Term(Value, frozen=True, kw_only=True):
+class Term(Value):
     """The time in which a name's backups went to one volume. It lasts until the next term."""
 
     volume: str
@@ -72,7 +72,7 @@ class Term(Value, frozen=True, kw_only=True):
     """The copy of the previous term that a recovery restored completely. A second recovery can use it again."""
 
 
-class RemoteBackup(Value, frozen=True, kw_only=True):
+class RemoteBackup(Value):
     """A copy of the backups outside the cluster."""
 
     to: str
@@ -88,7 +88,7 @@ class Operation(StrEnum):
     UPGRADE = "upgrade"
 
 
-class Unfinished(Value, frozen=True, kw_only=True):
+class Unfinished(Value):
     """Marks the database that an operation creates or promotes, so that other commands don't use its data.
 
     After a cluster restore, it has no stored operation. The same command then starts one from it.
@@ -115,7 +115,7 @@ class Access(StrEnum):
     """Acts as ``APP_ROLE``."""
 
 
-class Role(Value, frozen=True, kw_only=True):
+class Role(Value):
     """An additional PostgreSQL login."""
 
     access: Access
@@ -123,7 +123,7 @@ class Role(Value, frozen=True, kw_only=True):
     """The server derives the password from this and from one of the database's secrets, so a copy has another."""
 
 
-class Configuration(Value, frozen=True, kw_only=True):
+class Configuration(Value):
     """The fields of a ``Database`` whose change restarts no task."""
 
     roles: dict[str, Role] = {}
@@ -132,7 +132,7 @@ class Configuration(Value, frozen=True, kw_only=True):
     next_password_hash: str = ""
 
 
-class Database(Value, frozen=True, kw_only=True):
+class Database(Value):
     """The definition of a database."""
 
     name: str
@@ -195,11 +195,11 @@ class Database(Value, frozen=True, kw_only=True):
         return self.is_preview or self.expires_at is not None
 
 
-class EmptyOrigin(Value, frozen=True, kw_only=True, tag="empty"):
+class EmptyOrigin(Value, tag="empty"):
     """A new database without data."""
 
 
-class ArchiveOrigin(Value, frozen=True, kw_only=True, tag="archive"):
+class ArchiveOrigin(Value, tag="archive"):
     """A restore from another instance's archive, which the server mounts read-only."""
 
     archive_volume: str
@@ -209,7 +209,7 @@ class ArchiveOrigin(Value, frozen=True, kw_only=True, tag="archive"):
     """A WAL position, such as ``0/3000060``, that the restore must reach. A fork sets it to the source's position."""
 
 
-class UpgradeOrigin(Value, frozen=True, kw_only=True, tag="upgrade"):
+class UpgradeOrigin(Value, tag="upgrade"):
     """An upgraded copy of a stopped instance's data, which the server mounts read-only."""
 
     data_volume: str
@@ -219,7 +219,7 @@ class UpgradeOrigin(Value, frozen=True, kw_only=True, tag="upgrade"):
 Origin = EmptyOrigin | ArchiveOrigin | UpgradeOrigin
 
 
-class Runtime(Value, frozen=True, kw_only=True):
+class Runtime(Value):
     """The image with a database's engine."""
 
     image: str
@@ -229,7 +229,7 @@ class Runtime(Value, frozen=True, kw_only=True):
     """The image that also has the previous major version, for a server with an ``UpgradeOrigin``."""
 
 
-class Status(Value, frozen=True, kw_only=True):
+class Status(Value):
     """The progress of a database, which only the leader writes."""
 
     origin: Origin | None = None
@@ -244,7 +244,7 @@ class Status(Value, frozen=True, kw_only=True):
     """Whether ``db rm`` has started to delete the volumes. Such a database never starts again."""
 
 
-class DatabaseRecord(Value, frozen=True, kw_only=True):
+class DatabaseRecord(Value):
     spec: Database
     runtime: Runtime
     status: Status = Status()

@@ -144,7 +144,7 @@ class Program(StrEnum):
     """In the archiver's task: tests a restore now."""
 
 
-class MemberAddress(Value, frozen=True, kw_only=True):
+class MemberAddress(Value):
     """The address at which the other members reach a member."""
 
     host: str
@@ -152,7 +152,7 @@ class MemberAddress(Value, frozen=True, kw_only=True):
     api_port: int
 
 
-class ServerSettings(Value, frozen=True, kw_only=True):
+class ServerSettings(Value):
     """The server listens on ``$PORT``."""
 
     name: str
@@ -172,7 +172,7 @@ class ServerSettings(Value, frozen=True, kw_only=True):
     """The user's settings that the engine reads only when it starts."""
 
 
-class ServerInput(Value, frozen=True, kw_only=True):
+class ServerInput(Value):
     """The input file of a server's task."""
 
     settings: ServerSettings
@@ -182,7 +182,7 @@ class ServerInput(Value, frozen=True, kw_only=True):
     """None if the data must exist."""
 
 
-class ConfigurationChange(Value, frozen=True, kw_only=True):
+class ConfigurationChange(Value):
     configuration: Configuration
     next_password: str = ""
     """The password that a rotation introduces."""
@@ -190,7 +190,7 @@ class ConfigurationChange(Value, frozen=True, kw_only=True):
     """At the end of a rotation, the hash of the password that replaces the application's."""
 
 
-class ArchiverSettings(Value, frozen=True, kw_only=True):
+class ArchiverSettings(Value):
     name: str
     major_version: int
     host: str
@@ -199,7 +199,7 @@ class ArchiverSettings(Value, frozen=True, kw_only=True):
     history_days: int = HISTORY_DAYS
 
 
-class ArchiverInput(Value, frozen=True, kw_only=True):
+class ArchiverInput(Value):
     """The input file of an archiver's task."""
 
     settings: ArchiverSettings
@@ -211,7 +211,7 @@ class DumpFormat(StrEnum):
     PLAIN = "plain"
 
 
-class ImportOptions(Value, frozen=True, kw_only=True):
+class ImportOptions(Value):
     """The flags of ``db import``. A name has no quotes, and one without a schema refers to ``public``."""
 
     app_roles: tuple[str, ...] = ()
@@ -224,14 +224,14 @@ class ImportOptions(Value, frozen=True, kw_only=True):
     """Whether the database may have data, which the import then drops."""
 
 
-class ImportedTable(Value, frozen=True, kw_only=True):
+class ImportedTable(Value):
     name: str
     """``SCHEMA.TABLE``. A partitioned table includes its partitions."""
     rows: int
     """The number of rows, which is the same in the source and in the database."""
 
 
-class ImportResult(Value, frozen=True, kw_only=True):
+class ImportResult(Value):
     tables: tuple[ImportedTable, ...] = ()
     extensions: tuple[str, ...] = ()
     locale: str = ""
@@ -242,14 +242,14 @@ class ImportResult(Value, frozen=True, kw_only=True):
     """A Unix time shortly before the imported data took effect."""
 
 
-class Period(Value, frozen=True, kw_only=True):
+class Period(Value):
     """A range of Unix times, in which every second can be restored."""
 
     start: float
     end: float
 
 
-class ArchiveSummary(Value, frozen=True, kw_only=True):
+class ArchiveSummary(Value):
     """What an archive can restore. The archiver also reports it, as JSON in the status fact ``ARCHIVE_FACT``."""
 
     major_version: int
@@ -269,7 +269,7 @@ class MemberRole(StrEnum):
     """The member is starting or rewinding, or has no primary to follow."""
 
 
-class Standby(Value, frozen=True, kw_only=True):
+class Standby(Value):
     """A member that streams from the primary."""
 
     slot: int

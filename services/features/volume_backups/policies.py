@@ -16,7 +16,7 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key
 from swarmbus.kit.model.value import Value
 
 
-class JobOverrides(Value, frozen=True, kw_only=True):
+class JobOverrides(Value):
     """The settings of a cluster job that an admin has chosen. None selects the default.
 
     A recovery passes them to the new cluster. They have no location or secret, so it can't write to the lost cluster's.
@@ -27,7 +27,7 @@ class JobOverrides(Value, frozen=True, kw_only=True):
     keep: tuple[str, ...] | None = None
 
 
-class BackupPolicy(JobSettings, frozen=True, kw_only=True):
+class BackupPolicy(JobSettings):
     """How one volume is backed up to one repository."""
 
     copy: VolumeCopy
@@ -57,12 +57,12 @@ class BackupPolicy(JobSettings, frozen=True, kw_only=True):
         return next(iter(self.destination), "")
 
 
-class StoredPolicy(Value, frozen=True, kw_only=True):
+class StoredPolicy(Value):
     job: Service
     policy: BackupPolicy
 
 
-class PolicyList(Value, frozen=True, kw_only=True):
+class PolicyList(Value):
     policies: tuple[StoredPolicy, ...] = ()
 
 

@@ -85,7 +85,7 @@ REPORTED_BACKUPS_MAX: Final = 100
 """Maximum number of backups that the cluster records for each volume. A repository can have more."""
 
 
-class BackupRun(Value, frozen=True, kw_only=True):
+class BackupRun(Value):
     """The requests for a job's next run. The job serves each value once."""
 
     request: str = ""
@@ -106,7 +106,7 @@ class BackupRun(Value, frozen=True, kw_only=True):
     """
 
 
-class JobSettings(Value, frozen=True, kw_only=True):
+class JobSettings(Value):
     """The part of a policy that its job reads from its input."""
 
     retention_tag: str = ""
@@ -122,13 +122,13 @@ class JobSettings(Value, frozen=True, kw_only=True):
     run: BackupRun = BackupRun()
 
 
-class JobInput(Value, frozen=True, kw_only=True):
+class JobInput(Value):
     """The input file of a backup job's task."""
 
     settings: JobSettings
 
 
-class ClusterAccess(Value, frozen=True, kw_only=True):
+class ClusterAccess(Value):
     """A node's login at the state store, which serves the cluster's repositories on a loopback port of every node."""
 
     node_id: str

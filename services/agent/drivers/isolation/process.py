@@ -44,7 +44,7 @@ from swarmbus.kit.runtime.host.ownership import list_path_components
 from swarmbus.kit.runtime.host.process_capabilities import can_switch_users
 
 
-class IsolationSettings(Value, frozen=True, kw_only=True):
+class IsolationSettings(Value):
     """A task's isolation settings, chosen when it is prepared."""
 
     sandboxed: bool = msgspec.field(default=False, name="is_boxed")

@@ -12,7 +12,7 @@ from swarmbus.agent.drivers.task_ports import ChosenPort
 from swarmbus.kit.model.value import Value
 
 
-class PreparedTaskRecord(Value, frozen=True, kw_only=True):
+class PreparedTaskRecord(Value):
     """The ports, files, and isolation that ``prepare`` chose for a task. Stored on disk in ``prepared.json``."""
 
     ports: tuple[ChosenPort, ...] = ()

@@ -21,7 +21,7 @@ from swarmbus.kit.model.value import Value
 _YEAR_10000: Final = 253_402_300_800
 
 
-class WalRun(Value, frozen=True, kw_only=True):
+class WalRun(Value):
     """Consecutive WAL segments, of which only the last may be unfinished."""
 
     first_segment: int
@@ -29,7 +29,7 @@ class WalRun(Value, frozen=True, kw_only=True):
     last_commit: Commit | None = None
 
 
-class Span(Value, frozen=True, kw_only=True):
+class Span(Value):
     """A run of WAL with the base backups that it can restore, oldest first."""
 
     last_segment: int
@@ -41,7 +41,7 @@ class Span(Value, frozen=True, kw_only=True):
         return Period(start=min(backup.finished_at for backup in self.backups), end=self.last_commit.at)
 
 
-class Coverage(Value, frozen=True, kw_only=True):
+class Coverage(Value):
     spans: tuple[Span, ...] = ()
     """Oldest first."""
     last_commit: Commit | None = None
@@ -59,7 +59,7 @@ class Coverage(Value, frozen=True, kw_only=True):
         )
 
 
-class RestorePlan(Value, frozen=True, kw_only=True):
+class RestorePlan(Value):
     backups: tuple[BaseBackup, ...]
     """The base backups that can reach the target, newest first."""
     last_segment: int

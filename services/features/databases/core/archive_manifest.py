@@ -40,14 +40,14 @@ def format_lsn(lsn: int) -> str:
     return f"{lsn >> 32:X}/{lsn & 0xFFFFFFFF:X}"
 
 
-class Ancestor(Value, frozen=True, kw_only=True):
+class Ancestor(Value):
     """A timeline that a failover ended."""
 
     timeline: int
     end_lsn: int
 
 
-class History(Value, frozen=True, kw_only=True):
+class History(Value):
     """Identifies the WAL of one database. A failover adds a timeline, and a restore starts a new archive."""
 
     system_identifier: str
@@ -81,13 +81,13 @@ class History(Value, frozen=True, kw_only=True):
         return int(name[8:16], 16) * ((1 << 32) // self.segment_bytes) + int(name[16:24], 16)
 
 
-class Commit(Value, frozen=True, kw_only=True):
+class Commit(Value):
     lsn: int
     """The start of the commit's WAL record."""
     at: float
 
 
-class BaseBackup(Value, frozen=True, kw_only=True):
+class BaseBackup(Value):
     id: str
     """The name of the backup's directory."""
     start_lsn: int
@@ -108,7 +108,7 @@ class BaseBackup(Value, frozen=True, kw_only=True):
         return self.end_lsn <= commit.lsn and self.finished_at <= commit.at
 
 
-class Gap(Value, frozen=True, kw_only=True):
+class Gap(Value):
     """WAL that the server deleted before the archiver received it."""
 
     last_commit_at: float
@@ -116,7 +116,7 @@ class Gap(Value, frozen=True, kw_only=True):
     """The oldest segment that the server still had."""
 
 
-class JobState(Value, frozen=True, kw_only=True):
+class JobState(Value):
     """The outcome of a recurring job so far."""
 
     succeeded_at: float | None = None
@@ -129,7 +129,7 @@ class JobState(Value, frozen=True, kw_only=True):
     """If that cause was a lack of disk space, the free space at which another attempt can succeed."""
 
 
-class Manifest(Value, frozen=True, kw_only=True):
+class Manifest(Value):
     format: int
     major_version: int
     extensions: tuple[str, ...] = ()

@@ -22,7 +22,7 @@ PROGRESS_AGE_MAX_S: Final = 30.0
 """An older fingerprint doesn't count, because the receiver can write WAL while the archiver is stalled or stopping."""
 
 
-class Heartbeat(Value, frozen=True, kw_only=True):
+class Heartbeat(Value):
     """An empty transaction, whose commit makes all earlier times restorable."""
 
     transaction_id: int
@@ -36,14 +36,14 @@ class Heartbeat(Value, frozen=True, kw_only=True):
     safe_wal_bytes: int | None
 
 
-class IdleRun(Value, frozen=True, kw_only=True):
+class IdleRun(Value):
     """Heartbeats of one session, between which no other transaction has committed."""
 
     first: Heartbeat
     last: Heartbeat
 
 
-class ArchiveProgress(Value, frozen=True, kw_only=True):
+class ArchiveProgress(Value):
     """Jobs of other releases read this, so a new field needs a default."""
 
     periods: tuple[Period, ...] = ()

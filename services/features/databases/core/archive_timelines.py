@@ -45,7 +45,7 @@ class Rewound(Mismatch):
     """The server has one of the archive's timelines, but with other WAL."""
 
 
-class Source(Value, frozen=True, kw_only=True):
+class Source(Value):
     """One run of a primary, on one timeline."""
 
     history: History
@@ -55,14 +55,14 @@ class Source(Value, frozen=True, kw_only=True):
     former_generation: str = ""
 
 
-class ArchiveEnd(Value, frozen=True, kw_only=True):
+class ArchiveEnd(Value):
     commit_lsn: int
     """The start of the last commit, or 0."""
     wal_lsn: int
     """The position up to which the archive is known to have WAL."""
 
 
-class Continuation(Value, frozen=True, kw_only=True):
+class Continuation(Value):
     """How a server continues the archive."""
 
     manifest: Manifest

@@ -29,7 +29,7 @@ _BACKUP_ATTEMPTS_MIN: Final = 3
 """A restart of the server, such as the one after each restore, interrupts a backup. That must not raise an alert."""
 
 
-class ArchiverState(Value, frozen=True, kw_only=True):
+class ArchiverState(Value):
     """The archiver's state that isn't stored in the archive."""
 
     name: str

@@ -44,7 +44,7 @@ MOVE_AFTER_S: Final = 300.0
 RETRY_S: Final = {MOVE_KIND: 300.0, EXPIRY_KIND: DAY_S}
 
 
-class ArchiveRequest(Value, frozen=True, kw_only=True):
+class ArchiveRequest(Value):
     """The stored arguments of both operations."""
 
     name: str

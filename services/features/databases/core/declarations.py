@@ -21,7 +21,7 @@ URL_PREFIXES: Final[Mapping[Engine, str]] = {Engine.POSTGRES: "DATABASE", Engine
 PREFIX_LENGTH_MAX: Final = 64
 
 
-class DeclaredDatabase(Value, frozen=True, kw_only=True):
+class DeclaredDatabase(Value):
     """The settings of an entry with ``x-database``. An empty value or 0 means that the file doesn't set the field."""
 
     engine: Engine

@@ -36,7 +36,7 @@ LOCAL: Final = "local"
 """Takes the place of a branch in ``--instance``, and selects the archive in the cluster."""
 
 
-class Backup(Value, frozen=True, kw_only=True):
+class Backup(Value):
     """An archive in the cluster, or a remote snapshot."""
 
     volume: str

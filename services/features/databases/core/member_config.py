@@ -28,7 +28,7 @@ _SET_ELSEWHERE: Final = frozenset({*START_SETTINGS, "wal_level", "wal_keep_size"
 _CONNECTIONS_WITHOUT_MEMORY_LIMIT: Final = 200
 
 
-class MemberPaths(Value, frozen=True, kw_only=True):
+class MemberPaths(Value):
     volume: str
     data: str
     runtime: str
@@ -37,7 +37,7 @@ class MemberPaths(Value, frozen=True, kw_only=True):
     task_socket: str
 
 
-class MemberIdentity(Value, frozen=True, kw_only=True):
+class MemberIdentity(Value):
     slot: int
     port: int
     api_port: int

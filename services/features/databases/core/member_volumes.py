@@ -29,7 +29,7 @@ UNSTARTED_S: Final = 90.0
 """The same for a standby that doesn't accept connections and doesn't advance."""
 
 
-class Marker(Value, frozen=True, kw_only=True):
+class Marker(Value):
     """Stored in a member's volume. A new field needs a default."""
 
     generation: str
@@ -39,7 +39,7 @@ class Marker(Value, frozen=True, kw_only=True):
     """Whether the seed acknowledges commits without a standby. Once cleared, it is never set again."""
 
 
-class Volume(Value, frozen=True, kw_only=True):
+class Volume(Value):
     marker: Marker | None = None
     has_data: bool = False
     is_unusable: bool = False
@@ -47,7 +47,7 @@ class Volume(Value, frozen=True, kw_only=True):
     """Whether a single server has taken over this copy of the generation, so that the other copies are outdated."""
 
 
-class Peers(Value, frozen=True, kw_only=True):
+class Peers(Value):
     """The state of a generation in the store."""
 
     has_data: bool = False
@@ -139,7 +139,7 @@ def _choose_clone_step(peers: Peers | None, waited_s: float) -> Step:
     return Step.RUN if peers.leader or peers.has_first_note or waited_s >= FIRST_NOTE_WAIT_S else Step.WAIT
 
 
-class SeedState(Value, frozen=True, kw_only=True):
+class SeedState(Value):
     """The seed's observations while it is the primary."""
 
     commits_alone: bool
@@ -210,7 +210,7 @@ def find_space_for_clone(needed_bytes: int, free_bytes: int, copy_bytes: int, *,
     )
 
 
-class Progress(Value, frozen=True, kw_only=True):
+class Progress(Value):
     """For how long a standby has failed to advance although it could."""
 
     position: str = ""

@@ -30,7 +30,7 @@ SETTLE_S: Final = 15.0
 RETRY_S: Final = 300.0
 
 
-class JobRequest(Value, frozen=True, kw_only=True):
+class JobRequest(Value):
     """The stored arguments of the operation."""
 
     name: str

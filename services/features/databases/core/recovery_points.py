@@ -35,7 +35,7 @@ from swarmbus.kit.model.value import Value
 _REPLACEMENTS: Final = frozenset({Operation.PROMOTE, Operation.UPGRADE})
 
 
-class RecoveryPoint(Value, frozen=True, kw_only=True):
+class RecoveryPoint(Value):
     """A copy, and the time in it that is restored. A recovery stores this."""
 
     copy: RemoteCopy

@@ -21,7 +21,7 @@ _PREFIX: Final = "swarmbus-database-"
 _PERIODS_MAX: Final = 32
 
 
-class CopyTags(Value, frozen=True, kw_only=True):
+class CopyTags(Value):
     """The tags of a snapshot, from which a new cluster builds the definition. Only admins write them.
 
     Lists are separated by plus signs, because a comma separates tags.
@@ -65,7 +65,7 @@ class CopyTags(Value, frozen=True, kw_only=True):
         return [f"{_PREFIX}{name}={value}" for name, value in msgspec.to_builtins(self).items()]
 
 
-class RemoteCopy(Value, frozen=True, kw_only=True):
+class RemoteCopy(Value):
     """A snapshot of an archive, or of Valkey's data."""
 
     snapshot_id: str

@@ -61,7 +61,7 @@ class Survival(StrEnum):
     UNKNOWN = "unknown"
 
 
-class MemberStatus(Value, frozen=True, kw_only=True):
+class MemberStatus(Value):
     slot: int
     role: MemberState
     node: str = ""
@@ -70,7 +70,7 @@ class MemberStatus(Value, frozen=True, kw_only=True):
     is_synchronous: bool = False
 
 
-class Replication(Value, frozen=True, kw_only=True):
+class Replication(Value):
     """The state of a highly available database."""
 
     members: tuple[MemberStatus, ...]
@@ -86,7 +86,7 @@ class Replication(Value, frozen=True, kw_only=True):
     """The standbys that are known not to be ready to take over from the primary."""
 
 
-class Observation(Value, frozen=True, kw_only=True):
+class Observation(Value):
     """The inputs for the judgment of one database."""
 
     now: float

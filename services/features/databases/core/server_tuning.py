@@ -37,7 +37,7 @@ _SMALL_BUFFERS_BYTES: Final = 64 * MIB
 _RETAINED_WAL_MIN_BYTES: Final = 64 * MIB
 
 
-class Disk(Value, frozen=True, kw_only=True):
+class Disk(Value):
     """The file system of a server's volume."""
 
     total_bytes: int

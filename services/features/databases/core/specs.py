@@ -91,7 +91,7 @@ _UPDATE: Final = specs.UpdateConfig(failure_action=FailureAction.CONTINUE, monit
 _MEMBER_UPDATE: Final = specs.UpdateConfig(parallelism=1, failure_action=FailureAction.PAUSE, monitor_s=1.0)
 
 
-class References(Value, frozen=True, kw_only=True):
+class References(Value):
     """The stored objects that a database's services refer to."""
 
     image: str
@@ -102,7 +102,7 @@ class References(Value, frozen=True, kw_only=True):
     network_id: NetworkId | None = None
 
 
-class Attachment(Value, frozen=True, kw_only=True):
+class Attachment(Value):
     """The settings with which a service connects to a database."""
 
     variables: dict[str, str]

@@ -40,7 +40,7 @@ DOWNLOAD_TIMEOUT_S: Final = 3600.0
 _CURRENT_S: Final = 3600.0
 
 
-class MoveCheckpoint(Value, frozen=True, kw_only=True):
+class MoveCheckpoint(Value):
     download: str
     """The volume for the remote copy."""
     archive: str = ""
@@ -49,7 +49,7 @@ class MoveCheckpoint(Value, frozen=True, kw_only=True):
     """Unused. The operations of 0.5.0 have it."""
 
 
-class ArchiveSwitch(Value, frozen=True, kw_only=True):
+class ArchiveSwitch(Value):
     request: ArchiveRequest
     prepared: MoveCheckpoint
 

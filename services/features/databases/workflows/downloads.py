@@ -65,7 +65,7 @@ class Repository(NamedTuple):
         return self.source.repository == remote_backup.name_repository(name)
 
 
-class Download(Value, frozen=True, kw_only=True):
+class Download(Value):
     repository: Repository
     snapshot_id: str
     at: float

@@ -43,7 +43,7 @@ _READ_PASSWORD: Final = (
 )
 
 
-class Settings(Value, frozen=True, kw_only=True):
+class Settings(Value):
     """The settings that a user has given. None leaves a setting unchanged."""
 
     memory_bytes: int | None = None

@@ -29,7 +29,7 @@ COPY_TIMEOUT_S: Final = 7 * 86400.0
 CREATION_KIND: Final = "database.create"
 
 
-class Prepared(Value, frozen=True, kw_only=True):
+class Prepared(Value):
     """The arguments of an operation that needs runtimes."""
 
     images: Images = {}

@@ -58,7 +58,7 @@ class Promotion(operations.Prepared, frozen=True, kw_only=True):
     retired: str = ""
 
 
-class Switch(Value, frozen=True, kw_only=True):
+class Switch(Value):
     """The checkpoint of a promotion or an upgrade."""
 
     candidate: Database

@@ -91,7 +91,7 @@ async def check_removal(context: Context, database: Database, *, force: bool = F
             raise error
 
 
-class Removal(Value, frozen=True, kw_only=True):
+class Removal(Value):
     name: str
     data_volume: str
     """Empty if only the secrets or the network are left."""

@@ -60,7 +60,7 @@ _ROUNDING_S: Final = 1.0
 """A time means the end of its second, so the current second is slightly in the future."""
 
 
-class RestoreRequest(Value, frozen=True, kw_only=True):
+class RestoreRequest(Value):
     source: str
     name: str
     """The name of the new database."""
@@ -74,7 +74,7 @@ class RestoreRequest(Value, frozen=True, kw_only=True):
     ttl_s: float | None = None
 
 
-class RestoreResult(Value, frozen=True, kw_only=True):
+class RestoreResult(Value):
     database: Database
     restored_to: float | None
     """The Unix time of the last transaction that was restored, or of Valkey's snapshot. None if it is unknown."""
@@ -106,7 +106,7 @@ class _Stage(StrEnum):
     FINISH = "starting the backups"
 
 
-class _Progress(Value, frozen=True, kw_only=True):
+class _Progress(Value):
     stage: _Stage = _Stage.FETCH
     restored_to: float | None = None
 

@@ -48,7 +48,7 @@ CATCH_UP_S: Final = 60.0
 POLL_S: Final = 0.5
 
 
-class SourceRequest(Value, frozen=True, kw_only=True):
+class SourceRequest(Value):
     source: str
     name: str
     """The name of the new database."""
@@ -61,7 +61,7 @@ class SourceRequest(Value, frozen=True, kw_only=True):
     """The value of ``--stack``, for suggested commands."""
 
 
-class RestoreSource(Value, frozen=True, kw_only=True):
+class RestoreSource(Value):
     """A backup, and what a database needs to open it. The source database may have been upgraded since."""
 
     engine: Engine

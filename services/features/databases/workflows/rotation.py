@@ -39,7 +39,7 @@ _UNDO_WAIT_S: Final = 120.0
 """After this time, both passwords stay valid until the next rotation, so that other operations can run."""
 
 
-class RotationArguments(Value, frozen=True, kw_only=True):
+class RotationArguments(Value):
     name: str
     role: str = ""
     """An additional role, whose password is replaced immediately."""

@@ -65,7 +65,7 @@ _STATES: Final = {
 }
 
 
-class DatabaseStatus(Value, frozen=True, kw_only=True):
+class DatabaseStatus(Value):
     """A database and its backups."""
 
     name: str
@@ -100,7 +100,7 @@ class DatabaseStatus(Value, frozen=True, kw_only=True):
     """Whether a job copies the database to the cluster's destination."""
 
 
-class _Cluster(Value, frozen=True, kw_only=True):
+class _Cluster(Value):
     databases: Sequence[Database]
     services: Sequence[Service]
     tasks: Sequence[Task]

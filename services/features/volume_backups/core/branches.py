@@ -38,7 +38,7 @@ _RESTORED_FROM: Final = {False: "restored-from-user", True: "restored-from-clust
 Token = Annotated[str, Meta(pattern=r"\A[0-9a-f]{12}\Z")]
 
 
-class Lineage(Value, frozen=True, kw_only=True):
+class Lineage(Value):
     """A snapshot's position in the history of its volume."""
 
     token: str
@@ -116,7 +116,7 @@ class Snapshot(Struct, frozen=True):
         return Lineage(token=(self.original or self.id)[:TOKEN_LENGTH], branch=FIRST_BRANCH)
 
 
-class Branch(Value, frozen=True, kw_only=True):
+class Branch(Value):
     """One line of a volume's history."""
 
     id: str
@@ -135,7 +135,7 @@ class Branch(Value, frozen=True, kw_only=True):
         return self.snapshots[-1]
 
 
-class Bookmark(Value, frozen=True, kw_only=True):
+class Bookmark(Value):
     """A snapshot that a volume's data descends from. It is stored before the upload, so the snapshot may not exist."""
 
     destination: str

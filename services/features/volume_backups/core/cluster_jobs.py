@@ -38,7 +38,7 @@ EVERY_FIVE_MINUTES: Final = "*/5 * * * *"
 HOURLY: Final = "0 * * * *"
 
 
-class ItemCoverage(Value, frozen=True, kw_only=True):
+class ItemCoverage(Value):
     """The status of the cluster's copy of one volume or database."""
 
     kind: str

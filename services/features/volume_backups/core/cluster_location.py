@@ -21,7 +21,7 @@ ACCESS_SECRET: Final = f"{SECRET_PREFIX}access"
 """The secret in whose place each node gets its own ``ClusterAccess``."""
 
 
-class Predecessor(Value, frozen=True, kw_only=True):
+class Predecessor(Value):
     """A cluster from whose backups this one was recovered, directly or indirectly."""
 
     cluster_id: str
@@ -29,7 +29,7 @@ class Predecessor(Value, frozen=True, kw_only=True):
     """The Unix time up to which that cluster's data counts."""
 
 
-class ClusterDestination(Value, frozen=True, kw_only=True):
+class ClusterDestination(Value):
     """The location of one cluster's backups, and what a task needs to open them."""
 
     to: str
@@ -47,7 +47,7 @@ class ClusterDestination(Value, frozen=True, kw_only=True):
         return (self.access,) if self.access else self.secrets
 
 
-class ClusterLocation(Value, frozen=True, kw_only=True):
+class ClusterLocation(Value):
     """The settings of cluster backups that a reader needs. The same record has the other settings."""
 
     to: str

@@ -13,7 +13,7 @@ from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.model.value import Value
 
 
-class RecoverySource(Value, frozen=True, kw_only=True):
+class RecoverySource(Value):
     """One cluster's backups. A sequence of sources has a cluster, and then its predecessors, newest first."""
 
     destination: ClusterDestination
@@ -34,7 +34,7 @@ class ProblemKind(StrEnum):
     """The item's repository is damaged."""
 
 
-class ItemProblem(Value, frozen=True, kw_only=True):
+class ItemProblem(Value):
     """The reason that an item can't be restored."""
 
     kind: ProblemKind
@@ -55,7 +55,7 @@ class DamagedSnapshot(FailedPrecondition):
         return self
 
 
-class DataItem(Value, frozen=True, kw_only=True):
+class DataItem(Value):
     """A volume or a database, with either its selected copy or a problem."""
 
     kind: str
@@ -74,7 +74,7 @@ class DataItem(Value, frozen=True, kw_only=True):
     """Anything else that the part has selected, in its own format."""
 
 
-class RecoveredItem(Value, frozen=True, kw_only=True):
+class RecoveredItem(Value):
     as_of: float
     """The time of the restored data, or 0 if it didn't come from a copy."""
     warnings: tuple[str, ...] = ()

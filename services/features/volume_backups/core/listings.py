@@ -20,7 +20,7 @@ class ListingFailure(StrEnum):
     OTHER = "other"
 
 
-class Listing(Value, frozen=True, kw_only=True):
+class Listing(Value):
     snapshots: tuple[Snapshot, ...] = ()
     """The complete backups, oldest first."""
     is_partial: bool = False

@@ -49,7 +49,7 @@ _AGE: Final = re.compile(r"(\d{1,9}) (second|minute|hour|day|week)s?")
 _UNIT_S: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86400, "week": 7 * 86400}
 
 
-class SnapshotSelector(Value, frozen=True, kw_only=True):
+class SnapshotSelector(Value):
     """Describes the snapshots that a restore request accepts: the one with ``id``, and any in a time range.
 
     With a time range, the snapshot must be the head of the only branch that was open at its end. The range covers

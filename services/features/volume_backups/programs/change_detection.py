@@ -27,7 +27,7 @@ _COARSE_TICK_S: Final = 2.0
 """The resolution of timestamps on a file system that stores no fractions of a second."""
 
 
-class UploadRecord(Value, frozen=True, kw_only=True):
+class UploadRecord(Value):
     """This node's last upload of a volume to one repository."""
 
     read_all_at: float = 0.0

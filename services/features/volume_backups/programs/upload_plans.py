@@ -13,7 +13,7 @@ from swarmbus.kit.model.value import Value
 from swarmbus.kit.model.workloads.task_input import INPUT_VARIABLE
 
 
-class UploadPlan(Value, frozen=True, kw_only=True):
+class UploadPlan(Value):
     """The instructions for a backup of the current contents of its volume."""
 
     tags: tuple[str, ...] = ()

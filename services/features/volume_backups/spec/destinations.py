@@ -42,7 +42,7 @@ _SEPARATORS: Final = str.maketrans(dict.fromkeys("/:@,;\"'()[]", " "))
 _NODE: Final = re.compile(r"(?P<node>[^/:\s]+):(?P<path>/.*|@volume)")
 
 
-class SftpDestination(Value, frozen=True, kw_only=True):
+class SftpDestination(Value):
     """A directory on an SFTP server."""
 
     user: str = ""
@@ -52,7 +52,7 @@ class SftpDestination(Value, frozen=True, kw_only=True):
     """Without a leading slash, it is relative to the home directory."""
 
 
-class S3Destination(Value, frozen=True, kw_only=True):
+class S3Destination(Value):
     """An S3 bucket, or a prefix within one."""
 
     server: str
@@ -61,7 +61,7 @@ class S3Destination(Value, frozen=True, kw_only=True):
     """The bucket, and any prefix."""
 
 
-class NodeDestination(Value, frozen=True, kw_only=True):
+class NodeDestination(Value):
     """A directory on a cluster node."""
 
     node: str

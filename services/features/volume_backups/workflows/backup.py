@@ -42,7 +42,7 @@ from swarmbus.operations.task_replacements import explain_failed_start, list_ser
 from swarmbus.spec.error_collector import ErrorCollector
 
 
-class BackupResult(Value, frozen=True, kw_only=True):
+class BackupResult(Value):
     """The result of ``back_up_volume``."""
 
     job: Service

@@ -97,7 +97,7 @@ class RestoreOptions(NamedTuple):
     allow_inconsistent: bool = False
 
 
-class RestoreResult(Value, frozen=True, kw_only=True):
+class RestoreResult(Value):
     """The result of ``restore_volume``."""
 
     volume: VolumeKey

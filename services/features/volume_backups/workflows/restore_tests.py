@@ -93,7 +93,7 @@ class VolumeUser(NamedTuple):
     """The mount sources that expand to the volume's name."""
 
 
-class RestoreTestRequest(Value, frozen=True, kw_only=True):
+class RestoreTestRequest(Value):
     job_id: ServiceId
     volume: VolumeKey
     backup: restore.BackupSelection
@@ -103,7 +103,7 @@ class RestoreTestRequest(Value, frozen=True, kw_only=True):
     read_all: bool = False
 
 
-class RestoreTestCheckpoint(Value, frozen=True, kw_only=True):
+class RestoreTestCheckpoint(Value):
     volume: VolumeKey
     """The temporary volume."""
     started_at: float

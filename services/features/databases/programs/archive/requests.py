@@ -26,12 +26,12 @@ _IO_TIMEOUT_S: Final = 5.0
 _REPLY_TIMEOUT_S: Final = 72 * 3600.0
 
 
-class Request(Value, frozen=True, kw_only=True):
+class Request(Value):
     program: Program
     lsn: int = 0
 
 
-class _Reply(Value, frozen=True, kw_only=True):
+class _Reply(Value):
     is_success: bool
     message: str
 

@@ -72,14 +72,14 @@ class DamagedBackup(DataLoss):
     backup_id = ""
 
 
-class RestoredPosition(Value, frozen=True, kw_only=True):
+class RestoredPosition(Value):
     lsn: str
     """The end of the last WAL record that was replayed."""
     committed_at: float
     """The Unix time of the last transaction that was replayed, or of the base backup if there was none."""
 
 
-class _Replay(Value, frozen=True, kw_only=True):
+class _Replay(Value):
     is_in_recovery: bool
     lsn: str
     committed_at: float | None

@@ -44,7 +44,7 @@ def build_client_variables(settings: ArchiverSettings, password: str) -> dict[st
     }
 
 
-class ServerState(Value, frozen=True, kw_only=True):
+class ServerState(Value):
     source: Source
     """Its history lacks the ancestors."""
     flushed_lsn: int
@@ -53,7 +53,7 @@ class ServerState(Value, frozen=True, kw_only=True):
     """The positions that the synchronous standbys have flushed."""
 
 
-class ServerWal(Value, frozen=True, kw_only=True):
+class ServerWal(Value):
     flushed_lsn: int
     oldest_segments: tuple[str, ...]
     """The oldest file of each timeline."""
