@@ -239,7 +239,7 @@ class ImportResult(Value):
     warnings: tuple[str, ...] = ()
     """What the import omitted or couldn't determine, to show to the user."""
     loaded_at: float = 0.0
-    """A Unix time shortly before the imported data took effect."""
+    """The last whole second before the imported data took effect, in Unix time."""
 
 
 class Period(Value):

@@ -195,9 +195,6 @@ def test_heroku_guide_moves_variables_database_domain_and_job(reader: Reader) ->
     *steps, scheduling = read_steps(HEROKU_GUIDE)
     for step in steps:
         reader.follow(step)
-    imported = reader.run("swarmctl db import shop_db --replace --from-file ~/heroku.dump")
-    reader.run(re.findall("`(swarmctl db restore .*)`", imported)[0])
-    assert "Second" in reader.run("swarmctl db connect shop_db-previous -c 'select * from posts_post'")
 
     reader.follow(scheduling.replace("clearsessions", "dumpdata posts"))
     assert "Second" in reader.run("swarmctl service update --force shop_cleanup && swarmctl logs shop_cleanup")
@@ -205,6 +202,9 @@ def test_heroku_guide_moves_variables_database_domain_and_job(reader: Reader) ->
     assert f"v1 {CONFIG_VARS['GREETING']} posts=3" in reader.run("curl -sS -d Third https://shop.example.org")
     assert CONFIG_VARS["SECRET_KEY"] in reader.run("swarmctl run printenv SECRET_KEY")
     assert "First" in reader.run("swarmctl db connect shop_db -c \"select * from posts_post where text = 'FIRST'\"")
+    imported = reader.run("swarmctl db import shop_db --replace --from-file ~/heroku.dump")
+    reader.run(re.findall("`(swarmctl db restore .*)`", imported)[0])
+    assert "Third" in reader.run("swarmctl db connect shop_db-previous -c 'select * from posts_post'")
     for cell in re.findall(r"\| (`[^|]+`) \|\n", scheduling)[1:]:
         for command in re.findall("`(.+?)`", cell):
             reader.run(f"swarmctl {command.removesuffix(' -f')}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import shlex
+import time
 from collections.abc import Iterator
 from urllib.parse import quote
 
@@ -146,7 +147,9 @@ def test_import_replaces_data_only_with_complete_source(source: DatabaseServer, 
     assert "has no tables" in target.fail_program("import", *options, stdin=as_dump(""))[1]
     assert "truncated" in target.fail_program("import", *options, stdin=data[: len(data) // 2])[1]
     assert target.query("select id from mine") == "1"
-    assert {each.name: each.rows for each in import_into(target, data, *options).tables} == ROWS
+    result = import_into(target, data, *options)
+    assert {each.name: each.rows for each in result.tables} == ROWS
+    assert result.loaded_at + 1 <= time.time(), "a restore of that whole second would have the imported data"
     assert target.query("select to_regclass('mine') is null") == "t"
     assert target.query(DATABASES) == "app postgres"
 

@@ -309,7 +309,7 @@ async def _import(context: Context, flags: argparse.Namespace) -> None:
         result = await import_database(context, flags.name, source, locale=flags.locale or "", options=options)
     except Unavailable, CancelledError:
         if flags.replace:  # The import may have finished.
-            _report_previous_data(context, flags.name, started_at)
+            _report_previous_data(context, flags.name, started_at - 1)
         raise
     context.output.print_warnings(result.warnings)
     if not result.tables:

@@ -220,7 +220,8 @@ def _fill_staging(task: ServerTask, source: Source, plan: _Plan, existing_extens
             ),
             locale=plan.sort_order.icu_locale,
             warnings=tuple(filter(None, warnings)),
-            loaded_at=float(admin.fetch_value("SELECT floor(extract(epoch FROM clock_timestamp()))")),
+            # A restore includes its whole second.
+            loaded_at=float(admin.fetch_value("SELECT floor(extract(epoch FROM clock_timestamp())) - 1")),
         )
 
 
