@@ -18,12 +18,13 @@ from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows.policies import apply_volume_options
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.apps.app import AppChange
-from swarmbus.kit.model.objects import JobStatus, SavedVolume
+from swarmbus.kit.model.objects import JobStatus, Resource, SavedVolume
+from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, encode_user_resource
 from swarmbus.kit.model.spec_edits import add_labels, replace_container, replace_task
 from swarmbus.kit.model.specs import Mount
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
-from swarmbus.kit.state.transaction import build_update_op
+from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.apps import fetch_app, store_app_change
 from tests.shell.databases.test_database_guards import ADMIN, OPERATOR, SHOP, build_cluster, define
 from tests.shell.databases.test_database_operations import Cluster
@@ -93,6 +94,17 @@ def test_interrupted_removal_is_finished_by_same_command(cluster: Cluster, monke
     assert cluster.run(lambda context: fetch_app(context.client, "shop")).entries
     remove(cluster)
     assert_only_shop_is_gone(cluster, before)
+
+
+def test_teammates_do_not_get_next_application_with_same_name(cluster: Cluster) -> None:
+    access = {"ana": ("shop",), "ben": ("blog", "shop"), "cleo": ("sh*",), "dan": ()}
+    cluster.run(lambda context: context.client.extensions.create(KIND_SPEC))
+    for name, stacks in access.items():
+        user = User(name=name, role=UserRole.OPERATOR, stacks=stacks, public_key=name.encode().ljust(32), ends_at=4e9)
+        cluster.write(create(Resource(id=name, spec=encode_user_resource(user))))
+    assert "user ana, who has no other access\n  the access of ben\n" in remove(cluster)
+    users = cluster.run(lambda context: context.client.users.list())
+    assert {each.name: each.stacks for each in users} == {"ben": ("blog",), "cleo": ("sh*",), "dan": ()}
 
 
 def test_backup_is_named_and_its_job_is_removed(cluster: Cluster) -> None:

@@ -33,6 +33,7 @@ from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.objects_part import get_data_store_name
 from swarmbus.kit.model.retained_objects import format_removal_hint, is_retained
 from swarmbus.kit.model.security.certificates import ORDERED_FROM
+from swarmbus.kit.model.security.users import User
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.model.storage.app_directories import NAME_SUFFIX, get_app_directory
 from swarmbus.kit.model.storage.local_volumes import (
@@ -61,6 +62,8 @@ class RemovalPlan(NamedTuple):
     kept: Sequence[str]
     """The databases and volumes that the application uses, but doesn't own."""
     policies: Sequence[StoredPolicy]
+    users: Sequence[User]
+    """The users who have access by its name, and would get the next application with it. Only an admin sees them."""
 
 
 async def plan_removal(context: Context, app: str) -> RemovalPlan:
@@ -83,10 +86,16 @@ async def plan_removal(context: Context, app: str) -> RemovalPlan:
     attached = {attachment.name for service in services for attachment in list_attachments(service.spec)}
     kept = [f"database {name}" for name in sorted(attached - {database.name for database in databases})]
     kept += (f"volume {key.name}" for key in shared)
-    plan = RemovalPlan(app, services, record, databases, volumes, kept, await fetch_policies(context))
+    teammates = await _list_teammates(context, app)
+    plan = RemovalPlan(app, services, record, databases, volumes, kept, await fetch_policies(context), teammates)
     if _list_own_policies(plan) and not await context.is_admin():
         raise PermissionDenied(f"only admins can remove the backup jobs of {app}: ask an admin")
     return plan
+
+
+async def _list_teammates(context: Context, app: str) -> list[User]:
+    users = await context.client.users.list() if await context.is_admin() else ()
+    return [user for user in users if app in user.stacks]
 
 
 async def _check_database(context: Context, app: str, database: Database) -> None:
@@ -144,6 +153,8 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
         yield f"processes: {', '.join(service.name.removeprefix(f'{app}_') for service in plan.services)}"
     if plan.record.domains:
         yield f"domains: {', '.join(domain.host for domain in plan.record.domains)}"
+    for user in plan.users:
+        yield f"user {user.name}, who has no other access" if {*user.stacks} == {app} else f"the access of {user.name}"
     if plan.record.variables:
         yield f"variables: to keep a copy, first save the output of {swarmctl('env ls --app', app)}"
     for database in plan.databases:
@@ -174,6 +185,11 @@ async def remove_data(context: Context, plan: RemovalPlan) -> None:
     note = context.output.print_to_stderr
     if not await wait_for_exits(context, plan.services):
         raise FailedPrecondition(f"a process of {plan.app} has not stopped, and its data remains: try again")
+    for user in await _list_teammates(context, plan.app):
+        if others := [stack for stack in user.stacks if stack != plan.app]:
+            await context.client.users.update(user.name, stacks=others)
+        else:  # A user without stacks would have access to all of them.
+            await context.client.users.remove(user.name)
     for database in plan.databases:
         if not database.is_preview:  # The leader deletes that with its preview.
             note(f"deleting database {database.name}")

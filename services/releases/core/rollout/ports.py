@@ -223,7 +223,8 @@ class PortChecks:
             yield f"{'' if is_good else 'warning: '}{self._describe(port)}{', as before this release' if is_old else ''}"
             if result.needs_https and not has_tls_port(self._addresses):
                 yield f"warning: {name} requires HTTPS, so browsers can't open it on this port"
-                yield f"  hint: run `swarmctl app domain add HOST`{_INGRESS_HINT * self._plan.has_stack_file}"
+                command = f"`swarmctl app domain add HOST --app {self._plan.stack}`"
+                yield f"  hint: run {command}{_INGRESS_HINT * self._plan.has_stack_file}"
             yield from _list_hints(port.address, result, self._plan, is_old=is_old)
 
     def list_addresses(self) -> Iterator[PublishedAddress]:
