@@ -154,6 +154,13 @@ def test_import_replaces_data_only_with_complete_source(source: DatabaseServer, 
     assert target.query(DATABASES) == "app postgres"
 
 
+def test_repeated_import_reuses_roles(target: DatabaseServer) -> None:
+    data = as_dump("CREATE TABLE public.t (id integer);\nGRANT SELECT ON TABLE public.t TO reporting;")
+    for _ in range(2):
+        import_into(target, data, "", '{"replaces": true}')
+        assert target.query("select has_table_privilege('reporting', 't', 'select')") == "t"
+
+
 def test_import_compares_rows_of_one_snapshot_while_source_changes(
     source: DatabaseServer, target: DatabaseServer
 ) -> None:

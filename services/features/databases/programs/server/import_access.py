@@ -15,7 +15,11 @@ from swarmbus.features.databases.core.import_selection import format_names
 from swarmbus.features.databases.core.server_tuning import READER_ROLE
 from swarmbus.features.databases.programs.server.connection import Connection, SqlError, quote_name, quote_text
 from swarmbus.features.databases.programs.server.import_sources import quote_table
-from swarmbus.features.databases.programs.server.import_staging import IMPORTED_ROLE_COMMENT, STAGING_DATABASE
+from swarmbus.features.databases.programs.server.import_staging import (
+    IMPORTED_ROLE_COMMENT,
+    IMPORTED_ROLES,
+    STAGING_DATABASE,
+)
 from swarmbus.features.databases.programs.server.task import ServerTask
 from swarmbus.features.databases.records import APP_ROLE
 from swarmbus.kit.errors import InvalidArgument
@@ -41,8 +45,12 @@ UNION VALUES ('auto_explain'), ('swarmbus')
 def create_roles(admin: Connection, plan: RolePlan) -> None:
     """Create the roles. Until ``apply_privileges`` has finished, ``app`` has the privileges of all of them."""
     existing = admin.fetch_column("SELECT rolname FROM pg_roles")
+    # The data that an import replaces can have the same roles. Inheriting an owner would bypass its row security.
+    reusable = [] if plan.list_table_owners() else admin.fetch_column(f"{IMPORTED_ROLES} AND NOT rolbypassrls")
     for name, role in plan.list_created_roles().items():
         quoted = quote_name(name)
+        if name in reusable and not role.bypasses_policies:
+            continue
         if name in existing:
             raise InvalidArgument(
                 f"cannot create role {name!r}, because it is in use; import into a new database, and then give this "
