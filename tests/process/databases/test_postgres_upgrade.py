@@ -79,7 +79,7 @@ def test_upgrade_from_version_without_builtin_locale(old: DatabaseServer, new: D
     """,
     )
     old.stop()
-    new.variables |= old.variables
+    new.input |= old.input
     assert new.start(UpgradeOrigin(data_volume="old", major_version=16)).query(query, **reader) == "BAÉ"
     assert b"permission denied" in new.connect("select lo_create(0)", **reader).stderr
     assert b"permission denied" in new.connect("table hidden", **reader).stderr

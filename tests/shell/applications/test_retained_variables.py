@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from swarmbus.cli.swarmctl import main
-from swarmbus.features.databases.workflows.attached import detach_from_removed_apps, fetch_requests
+from swarmbus.features.databases.workflows.attached import detach_from_removed_apps, list_attached
 from swarmbus.kit.model.apps.app import App, AttachmentRequest
 from swarmbus.kit.model.objects import LocalVolume
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
@@ -15,6 +15,7 @@ from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.releases.workflows.deploying import retained_variables
 from tests.shell.applications.test_app_variables import deploy, server, store, with_client  # noqa: F401
+from tests.shell.databases.test_database_guards import define
 from tests.shell.permissions.test_redeployment_safety import OWN, deploy_services, process
 
 pytestmark = pytest.mark.usefixtures("server")
@@ -45,7 +46,7 @@ def test_stack_rm_keeps_generated_key_and_attachment_until_database_is_removed(m
     with_client(lambda client: store(client, request, **VALUES))
     app = remove_stack()
     assert (app.environment, app.unapproved, app.attachments) == ({**VALUES, "KEY": OWN}, {"KEY"}, (request,))
-    assert with_client(lambda client: fetch_requests(Context(client, CallbackReporter(None)))) == {}
+    assert not list_attached(define("main"), (), {"shop": app})
     with_client(lambda client: detach_from_removed_apps(Context(client, CallbackReporter(None)), "main"))
     assert not with_client(lambda client: fetch_app(client, "shop")).attachments
 
