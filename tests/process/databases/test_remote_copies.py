@@ -6,7 +6,7 @@ import re
 import select
 import shutil
 import signal
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 import pytest
@@ -108,7 +108,8 @@ def test_archiver_moves_and_continues_remote_copy_when_its_node_is_removed(tmp_p
                     Path(f"/proc/{archiver.status.pid}/{name}").read_text() for name in ("cmdline", "environ")
                 )
                 lose_host(manager, worker)
-                portable.pidfd_send_signal(process.fileno(), signal.SIGTERM)
+                with suppress(ProcessLookupError):
+                    portable.pidfd_send_signal(process.fileno(), signal.SIGTERM)
                 assert select.select([process], [], [], scaled(60))[0], "the archiver exits"
         db.query("shop", "insert into orders values (2)")
         unarchived = db.read_time("shop")
