@@ -61,9 +61,11 @@ def list_visible_records(state: StoreState, name: str, user: User | None) -> tup
 
 
 def has_hidden_clients(state: StoreState, database: Database, user: User | None) -> bool:
+    if user is None or not user.stacks:  # Every lookup of a database calls this.
+        return False
     stacks = set(map(get_stack_name, definitions.list_attached_services(state.services.values(), database)))
     stacks.update(list_requesting_stacks(list_apps(state, "", None).apps, database))
-    return user is not None and not all(may_access_stack(stack, user.stacks) for stack in stacks)
+    return not all(may_access_stack(stack, user.stacks) for stack in stacks)
 
 
 def _has_access(user: User | None, database: Database) -> bool:
