@@ -172,16 +172,16 @@ def test_late_crashes_name_release_and_its_rollback(
         await asyncio.sleep(12)
         for crashes in 1, 2:
             await crash(blog)
-            assert f"began with {named}" in (await list_issues(blog))[0].remedy
+            assert f"started with {named}" in (await list_issues(blog))[0].remedy
             await asyncio.sleep(12)
             issues = await list_issues(blog)
             assert len(issues) == crashes - 1
-        assert f"began with {named}" in issues[0].remedy
+        assert f"started with {named}" in issues[0].remedy
         _, _, _, to, _, app = issues[0].commands[-1].argv
         await roll_back_stack(command(blog), app, to, is_app=True)
         assert await read_web(blog) == restored
         await crash(blog)
-        assert "began with" not in (await list_issues(blog))[0].remedy
+        assert "started with" not in (await list_issues(blog))[0].remedy
 
     run(test)
 
@@ -194,7 +194,7 @@ def test_old_release_is_not_blamed(run: Any, tmp_path: Path, monkeypatch: pytest
         await push(blog, tmp_path, "v2", "b")
         await asyncio.sleep(12)
         await crash(blog)
-        assert "began with" not in (await list_issues(blog))[0].remedy
+        assert "started with" not in (await list_issues(blog))[0].remedy
         restart = format_restart_command(blog.state.find_service_by_name("blog_web"))
         assert restart.text == "`swarmctl app restart blog --process web`"
 

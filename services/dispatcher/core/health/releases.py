@@ -173,7 +173,7 @@ def suggest_release_rollback(context: IssueContext, service: Service, crashed_at
         if to := max((each for each in targets if each < release.number), default=0):
             name = release.commit[:7] if release.commit and not release.is_partial else release.source
             rollback = suggest_rollback(release.stack, is_app=True, to=to)
-            return suggest(f"the crashes began with release {release.number} ({name}): to undo it, run ", rollback)
+            return suggest(f"the crashes started with release {release.number} ({name}): to undo it, run ", rollback)
         break
     return NO_REMEDY
 

@@ -1,4 +1,4 @@
-"""Shortens the tracebacks in a task's output, and finds the error that ended it. Does no I/O."""
+"""Shortens the tracebacks in a task's output, and finds the error that stopped it. Does no I/O."""
 
 from __future__ import annotations
 

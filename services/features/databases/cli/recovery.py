@@ -7,7 +7,6 @@ import asyncio
 import os
 import sys
 import tempfile
-from asyncio import CancelledError
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from pathlib import Path
@@ -307,7 +306,7 @@ async def _import(context: Context, flags: argparse.Namespace) -> None:
     started_at = await fetch_cluster_time(context)
     try:
         result = await import_database(context, flags.name, source, locale=flags.locale or "", options=options)
-    except Unavailable, CancelledError:
+    except Unavailable, asyncio.CancelledError:
         if flags.replace:  # The import may have finished.
             _report_previous_data(context, flags.name, started_at - 1)
         raise

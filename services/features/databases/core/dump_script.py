@@ -34,7 +34,7 @@ _ENTRY: Final = re.compile(
     rb"-- (?:Data for |Statistics for )?Name: (.*); Type: ([A-Z ]+); Schema: (.*); Owner: ?(.*?)(?:; Tablespace:.*)?"
 )
 _CLEANUP: Final = re.compile(rb"DROP |ALTER .* DROP |CREATE OR REPLACE VIEW |SELECT pg_catalog\.lo_unlink\(", re.DOTALL)
-"""Matches what ``pg_dump --clean`` writes before the first object. The view is a stub that ends a dependency."""
+"""Matches what ``pg_dump --clean`` writes before the first object. The view is a stub that removes a dependency."""
 _ONE_NAME: Final = re.compile(rb'"(?:[^"]|"")+"|[^\s".;(,]+')
 _PARTS: Final = {b"name": _NAME, b"role": b"(?:%b)" % _ONE_NAME.pattern, b"words": rb"""(?:"[^"]*"|[^'"])*?"""}
 _TABLE: Final = re.compile(
