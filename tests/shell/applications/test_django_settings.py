@@ -34,6 +34,7 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.releases.core.rollout.events import SettingsTarget
 from tests.support.inputs.source_apps import write_files
+from tests.unit.applications.test_setup_planner import RETAINED
 
 WHEELS = Path(sys.prefix) / "django-wheels"
 ADDRESS = PublishedAddress(
@@ -363,6 +364,11 @@ CREATE, MIGRATE = "db create shop_db --attach shop", "RELEASE_COMMAND='python ma
         (HOSTED, {"persistent_paths": ("db.sqlite3",)}, [MIGRATE]),
         (HOSTED, {"has_mounts": True}, [MIGRATE]),
         (HOSTED, {"has_files": True}, [MIGRATE]),
+        (
+            HOSTED,
+            {"has_files": True, "databases": (RETAINED,)},
+            ["db attach shop_db shop --env 'DB_HOST={host}'", "DYNO=true", MIGRATE],
+        ),
         (f"{SAFE}{SQLITE}os.getenv('DYNO')", {}, [MIGRATE]),
         (SAFE + POSTGRES % "HOST='localhost'", {"has_worked": True}, []),
         (SAFE + POSTGRES % "HOST='db.example.org'", {}, []),
