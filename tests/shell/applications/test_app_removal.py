@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from contextlib import nullcontext
 from io import StringIO
 
 import pytest
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework import command_context
 from swarmbus.cli.framework.parser import CommandParser
+from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
 from swarmbus.features.applications.cli.app.remove import COMMANDS
 from swarmbus.features.databases.workflows import removal
 from swarmbus.features.databases.workflows.attachments import attach_database
@@ -26,7 +28,7 @@ from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.apps import fetch_app, store_app_change
-from tests.shell.databases.test_database_guards import ADMIN, OPERATOR, SHOP, build_cluster, define
+from tests.shell.databases.test_database_guards import ADMIN, OPERATOR, SHOP, build_cluster, define, make_preview
 from tests.shell.databases.test_database_operations import Cluster
 from tests.shell.databases.test_database_operations import replace_programs as replace_programs
 from tests.support.components.user_requests import build_spec
@@ -105,6 +107,15 @@ def test_teammates_do_not_get_next_application_with_same_name(cluster: Cluster) 
     assert "user ana, who has no other access\n  the access of ben\n" in remove(cluster)
     users = cluster.run(lambda context: context.client.users.list())
     assert {each.name: each.stacks for each in users} == {"ben": ("blog",), "cleo": ("sh*",), "dan": ()}
+
+
+@pytest.mark.parametrize("expires", [True, False])
+def test_removal_waits_for_database_of_preview(monkeypatch: pytest.MonkeyPatch, expires: bool) -> None:
+    cluster = build_cluster(make_preview, define("shop_db", is_preview=True))
+    monkeypatch.setattr(StackExpiryLoop, "_has_expired", lambda *_: expires)
+    with nullcontext() if expires else pytest.raises(FailedPrecondition, match="shop_db has not stopped"):
+        remove(cluster)
+    assert bool(cluster.databases) != expires
 
 
 def test_backup_is_named_and_its_job_is_removed(cluster: Cluster) -> None:

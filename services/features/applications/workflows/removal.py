@@ -12,14 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
 from swarmbus.features.databases.core.history import get_backed_up_volume
 from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.workflows import removal
 from swarmbus.features.databases.workflows.attached import list_attached
-from swarmbus.features.databases.workflows.lifecycle import list_databases
+from swarmbus.features.databases.workflows.lifecycle import POLL_S, list_databases
 from swarmbus.features.databases.workflows.operations import check_idle
 from swarmbus.features.volume_backups.core.status import latest_backup_time
 from swarmbus.features.volume_backups.policies import StoredPolicy
@@ -43,6 +43,7 @@ from swarmbus.kit.model.storage.local_volumes import (
     get_volume_reference_names,
 )
 from swarmbus.kit.model.syntax.time_format import format_time_ago
+from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.apps import fetch_app, fetch_apps, store_app_change, update_app
 from swarmbus.operations.context import Context
@@ -50,6 +51,8 @@ from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.operations.system_services import remove_service_if_exists
 from swarmbus.releases.workflows.deploying.retained_variables import wait_for_exits
+
+EXPIRY_WAIT_S: Final = 120.0
 
 
 class RemovalPlan(NamedTuple):
@@ -158,7 +161,7 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
     if plan.record.variables:
         yield f"variables: to keep a copy, first save the output of {swarmctl('env ls --app', app)}"
     for database in plan.databases:
-        restore: tuple[str, ...] = ("db restore", database.name, "--as", database.name, "--stack", app)
+        restore: tuple[str, ...] = ("db restore", database.name, "--as", database.name, "--app", app)
         key = VolumeKey(engine="", name=get_backed_up_volume(database))
         yield f"database {database.name}: {_describe_backup(plan, key, restore, '--backup-secret', now)}"
     for key in plan.volumes:
@@ -191,8 +194,10 @@ async def remove_data(context: Context, plan: RemovalPlan) -> None:
         else:  # A user without stacks would have access to all of them.
             await context.client.users.remove(user.name)
     for database in plan.databases:
-        if not database.is_preview:  # The leader deletes that with its preview.
-            note(f"deleting database {database.name}")
+        note(f"deleting database {database.name}")
+        if database.is_preview:
+            await _wait_for_expiry(context, database)
+        else:
             await _check_database(context, plan.app, database)
             await removal.remove_database(context, database.name, force=True)
     for stored in _list_own_policies(plan):
@@ -205,6 +210,14 @@ async def remove_data(context: Context, plan: RemovalPlan) -> None:
     await _remove_certificates(context, (*get_acme_hosts_by_secret(x.spec) for x in plan.services))
     if (await fetch_app(context.client, plan.app)).entries:
         await update_app(context.client, plan.app, lambda old: AppChange(remove=tuple(old.entries.values())))
+
+
+async def _wait_for_expiry(context: Context, database: Database) -> None:
+    """Wait for the leader, which deletes a preview's database."""
+    async for _ in Poll(context.clock, EXPIRY_WAIT_S, POLL_S):
+        if await removal.find_same(context, database) is None:
+            return
+    raise FailedPrecondition(f"database {database.name} has not stopped, and its data remains: try again")
 
 
 async def _remove_certificates(context: Context, names: Iterable[str]) -> None:

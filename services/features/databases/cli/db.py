@@ -358,7 +358,9 @@ async def _remove_database(context: Context, flags: argparse.Namespace) -> None:
     name = flags.name
     await check_idle(context, name)
     if not await removal.list_leftovers(context, name) or await lifecycle.find_service(context.client, name):
-        await removal.check_removal(context, await lifecycle.get_database(context, name), force=flags.force)
+        database = await lifecycle.get_database(context, name)
+        await removal.check_removal(context, database, force=flags.force)
+        await remote_backup.report_cluster_copy(context, database)
     context.confirm_name(name, flags.confirm, f"This permanently deletes the data of {name}, and its archive. ")
     await removal.remove_database(context, name, force=flags.force)
     context.output.print_line(name)

@@ -41,7 +41,9 @@ CHUNK_BYTES: Final = 1 << 20
 def _add_copy_arguments(parser: CommandParser) -> None:
     parser.add_argument("name", metavar="NAME", help="name of the database")
     parser.add_argument("--as", dest="new", metavar="NEW", required=True, help="name of the new database")
-    parser.add_argument("--stack", metavar="STACK", help="stack of the new database (default: that of NAME)")
+    parser.add_argument(
+        "--stack", "--app", metavar="STACK", help="application or stack of the new database (default: that of NAME)"
+    )
 
 
 @declare_command(

@@ -25,7 +25,7 @@ from swarmbus.features.databases.workflows.attached import (
 from swarmbus.features.databases.workflows.downloads import cancel_download, remove_download
 from swarmbus.features.databases.workflows.expiry import remove_expiry
 from swarmbus.features.databases.workflows.records import fetch_records, find_record, update_record
-from swarmbus.features.databases.workflows.remote_backup import remove_backups, report_cluster_copy, wait_for_backup
+from swarmbus.features.databases.workflows.remote_backup import remove_backups, wait_for_backup
 from swarmbus.kit.errors import (
     DeadlineExceeded,
     FailedPrecondition,
@@ -118,7 +118,6 @@ async def _remove(context: Context, removal: Removal, journal: Journal[None]) ->
         if not journal.is_forward_only:
             await check_removal(context, database, force=removal.force)
             await journal.save("deleting the data", None, forward_only=True)
-        await report_cluster_copy(context, database)
         await _remove_services_and_volumes(context, database, keep_volumes=False)
     for each in await list_leftovers(context, removal.name):
         await remove_unless_used(context, each)
