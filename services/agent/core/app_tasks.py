@@ -74,8 +74,8 @@ def describe_wait(new: DirectoryUser, users: Sequence[DirectoryUser], now: float
     """Return the reason that a task waits, or an empty string if it can start."""
     if choose_version(users, now) not in {"", new.version}:
         return "blocked because the application's other processes have another version, and they share their files"
-    if blockers := list_blockers(new, users):
-        return f"blocked until task {blockers[0].id} has exited, because it still writes to the application's files"
+    if list_blockers(new, users):
+        return "waiting for the application's other processes to stop, because they share its files"
     return ""
 
 

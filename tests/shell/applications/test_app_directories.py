@@ -128,5 +128,6 @@ def test_release_job_waits_for_workers_and_then_servers_but_not_for_one_off_task
     assert app_tasks.list_misplaced_tasks([web, worker, one_off, job], 100) == [worker.id]
     assert app_tasks.list_misplaced_tasks([web, one_off, job], 100) == [web.id]
     assert not app_tasks.describe_wait(job, [one_off, job], 100)
+    assert app_tasks.describe_wait(job, [web, job], 100).startswith("waiting for the application's other processes")
     restarted = build_user("web", "1", 4, is_running=False)
     assert "another version" in app_tasks.describe_wait(restarted, [restarted, job], 100)
