@@ -26,7 +26,7 @@ from swarmbus.kit.model.parsing import parse_duration_s, parse_optional
 from swarmbus.kit.model.releases.verify_settings import parse_check_path
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.releases.core.rollout.failures import StartupFailed
-from swarmbus.releases.workflows.deploying.deploy_output import format_reports
+from swarmbus.releases.workflows.deploying.deploy_output import format_dangers, format_warnings
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.planning.apply import (
     with_failed_jobs,
@@ -94,16 +94,18 @@ class CommandDeployment(Deployment):
         self, stack: str, print_result: Callable[[str], None], *, as_lines: bool = False
     ) -> CommandExitCode:
         """Print the summary of a complete deployment, and return the exit code, which is that of the first failure."""
+        for line in format_warnings(self.status):
+            self.context.output.print_to_stderr(line)
         if self.is_complete:
             print_result(await self.describe_result(stack, as_lines=as_lines))
         return next(map(exit_code_for_error, self.failures.values()), CommandExitCode.OK)
 
     async def report_settings(self, stack: str) -> None:
-        """Print the warnings about a server's settings, which only the next command to run may follow."""
+        """Print the dangers in a server's settings, which only the next command to run may follow."""
         note = self.context.output.print_to_stderr
         if not self.options.wait and self.number and not self.status.errors:
             await load_server_checks().warn_if_unchecked(self.context, stack)
-        for line in format_reports(self.status):
+        for line in format_dangers(self.status):
             note(line)
 
 

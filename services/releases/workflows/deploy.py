@@ -14,16 +14,18 @@ from msgspec.structs import replace
 from swarmbus.client.client import Client
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument, SwarmError, get_hints
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.published_addresses import choose_main_address, describe_address
 from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.releases.verify_settings import parse_check_path
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.syntax.value_parsing import format_duration
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.app_variables import has_app_process
 from swarmbus.operations.context import CallbackReporter, Context, ProgressCallback, Workflow
 from swarmbus.operations.images.resolution import ALWAYS, CHANGED, NEVER
 from swarmbus.operations.path_arguments import StrPath, to_absolute_paths
 from swarmbus.operations.stacks import list_stack_services
-from swarmbus.releases.workflows.deploying.deploy_output import format_reports
+from swarmbus.releases.workflows.deploying.deploy_output import format_dangers, format_warnings
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.planning.apply import with_failed_jobs
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan
@@ -178,7 +180,7 @@ class ApiDeployment(Deployment):
 
     async def build_result(self, plan: DeploymentPlan) -> DeployResult:
         """Return the result, or raise the error if a service did not converge."""
-        for line in format_reports(self.status):
+        for line in (*format_warnings(self.status), *format_dangers(self.status)):
             self.context.output.print_to_stderr(line)
         if errors := list(self.failures.values()):
             if isinstance(errors[0], DeadlineExceeded):
@@ -193,6 +195,9 @@ class ApiDeployment(Deployment):
             DeployChange(action=verb, kind=kind, name=name) for verb, kind, name in steps if verb != PlanAction.LEAVE
         )
         services = await list_stack_services(self.context, plan.stack)
+        site = choose_main_address(plan.stack, self.status.addresses)
+        if site is not None and site.problem and has_app_process(services):
+            self.context.output.print_to_stderr(f"warning: {describe_address(site, plan.stack, is_ready=True)}")
         awaiting = self.status.awaiting_promotion
         is_converged = self.options.wait and not awaiting
         return DeployResult(

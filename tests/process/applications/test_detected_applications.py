@@ -119,7 +119,9 @@ def app(environ, start_response):
     return []
 wsgiref.simple_server.make_server("", int(os.environ["PORT"]), app).serve_forever()
 """
-    assert "secure_web requires HTTPS" in deploy(node, write_files(tmp_path / "secure", {"main.py": server}))
+    output = deploy(node, write_files(tmp_path / "secure", {"main.py": server}))
+    assert output.count("HTTPS") == 1
+    assert output.endswith("but it requires HTTPS; run `swarmctl app domain add HOST --app secure`\n")
 
 
 @pytest.mark.parametrize(("allowed", "page"), [("127.0.0.1", "custom page"), ("shop.test", "<html>custom page")])

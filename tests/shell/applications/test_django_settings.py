@@ -242,14 +242,8 @@ def test_hook_replaces_empty_key_and_mysql(
     assert run_python(tmp_path, packages, f"python -c {script}", **OVERRIDES, DATABASE_URL="postgres://h/n") == expected
 
 
-def test_https_redirect_has_command_that_turns_it_off(check: Check) -> None:
-    prefix = "export PYTHONPATH=$PYTHONPATH:$PWD/hook PYTHONDONTWRITEBYTECODE=1;"
-    settings, names = f"{SAFE}SECURE_SSL_REDIRECT = True", "DEBUG,SECURE_SSL_REDIRECT"
-    (warning,) = check(settings, HOOK, prefix, driver="process", OVERRIDE_SETTINGS="DEBUG").warnings
-    assert "app domain add" in warning
-    assert warning.endswith(f"swarmctl env set shop OVERRIDE_SETTINGS={names} && swarmctl deploy --name shop")
-    assert not check(settings, HOOK, prefix, driver="process", OVERRIDE_SETTINGS=names).warnings
-    assert "OVERRIDE_SETTINGS" not in check(settings).warnings[0]
+def test_https_redirect_is_left_to_last_line_of_release(check: Check) -> None:
+    assert not check(f"{SAFE}SECURE_SSL_REDIRECT = True").warnings
 
 
 def test_django_issue_hides_current_hosts_from_viewers(check: Check) -> None:

@@ -8,11 +8,12 @@ import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec.structs import replace
 
+from swarmbus.cli.stack.deploy_command import CommandDeployment
 from swarmbus.client.client import Client
 from swarmbus.dispatcher.core.health.remedies import format_restart_command
 from swarmbus.features.applications.workflows.settings import restart_app
@@ -26,17 +27,29 @@ from swarmbus.kit.messages.releases import ReleaseReply
 from swarmbus.kit.model.ids import ResourceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.published_addresses import PublishedAddress
-from swarmbus.kit.model.releases.records import HintScope, PlanAction, Release, ReleasePlan, ReleaseState
+from swarmbus.kit.model.releases.records import (
+    HintScope,
+    PlanAction,
+    Release,
+    ReleasePlan,
+    ReleaseState,
+    SettingsReport,
+)
 from swarmbus.kit.model.releases.remedies import suggest_history, suggest_other_check
 from swarmbus.kit.model.spec_edits import add_labels
-from swarmbus.kit.model.specs import IngressConfig, PortConfig
+from swarmbus.kit.model.specs import HealthCheck, IngressConfig, PortConfig
 from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.status.progress import Progress, SlotProgress, Stage
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.kit.runtime.clock import SystemClock
+from swarmbus.operations.context import CallbackReporter, Context
+from swarmbus.releases.core.rollout.display import UNRESPONSIVE_S, ProgressQueue
 from swarmbus.releases.workflows.deploying.deploy_output import format_deploy_result
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.planning.plan import Access, DeploymentPlan, ServiceStep, format_access
 from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
+from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
+from swarmbus.releases.workflows.stack.options import DeployOptions
 from tests.shell.applications.test_app_releases import command, process, read_web, set_mode
 from tests.shell.applications.test_app_variables import server as server
 from tests.shell.applications.test_daily_commands import Swarmctl
@@ -108,6 +121,33 @@ def test_last_line_has_pushed_commit_when_image_is_unchanged(run: Any, tmp_path:
     run(test)
 
 
+def test_warnings_precede_last_line(run: Any, tmp_path: Path) -> None:
+    async def test(blog: Blog) -> None:
+        output: list[str] = []
+        context = Context(blog.client, CallbackReporter(lambda event: output.append(event.message)))
+        deployment = CommandDeployment(context, DeployOptions(name="blog"), DeploymentObserver())
+        pushed = await push(blog, tmp_path, "v1", "a")
+        deployment.number = pushed.number
+        deployment.status = replace(pushed.status, settings=(SettingsReport(service="blog_web", warnings=("late",)),))
+        await deployment.report("blog", output.append)
+        assert output == ["warning: late", "blog:aaaaaaa is running"]
+
+    run(test)
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_slow_start_gets_port_hint_only_in_first_release(is_first: bool) -> None:
+    container = replace(WEB.task.container, health_check=HealthCheck(test=("TCP", "80")))
+    spec, out = replace(WEB, task=replace(WEB.task, container=container)), []
+    slots = (SlotProgress(slot=1, task_id="t", state=TaskState.STARTING),)
+    progress = Progress(service_id="s", name="web", stage=Stage.WORKING, done=0, desired=1, slots=slots)
+    step, queue = Mock(old=None if is_first else spec), ProgressQueue(out)
+    queue.add([Mock(step=step, progress=progress, service=Service(id="s", spec=spec))])
+    for now in 0, UNRESPONSIVE_S:
+        queue.show(now)
+    assert ("PORT" in out[-1].progress.message) == is_first
+
+
 def test_failure_has_cause_first_and_application_commands(
     run: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,7 +174,7 @@ def test_failure_has_cause_first_and_application_commands(
 def test_rolled_back_release_is_reported_without_stack(run: Any, tmp_path: Path) -> None:
     async def test(blog: Blog) -> None:
         await push(blog, tmp_path, "v1", "a")
-        pushing = asyncio.create_task(push(blog, tmp_path, "v2", "b", []))
+        pushing = asyncio.create_task(push(blog, tmp_path, "v2", "b", output := []))
         while not pushing.done():
             await asyncio.sleep(1)
             running = blog.swarm.running("blog_web")
@@ -144,6 +184,11 @@ def test_rolled_back_release_is_reported_without_stack(run: Any, tmp_path: Path)
                 and running[0].spec_version == blog.state.find_service_by_name("blog_web").spec_version
             ):
                 await blog.crash("web")
+        assert output[-3:] == [
+            "rolling back blog_web",
+            "release 2 of blog: rolled back",
+            "the previous version of blog runs again; fix the cause, and try again",
+        ]
         await asyncio.sleep(20)
         explained = [f"{each.text}: {each.remedy}" for each in await list_issues(blog)]
         assert "`swarmctl history --app blog --release 2`" in str(explained)

@@ -18,19 +18,20 @@ def web_endpoint(*, has_tls: bool) -> Endpoint:
     return Endpoint(ports=(PortConfig(target_port=80, published_port=30000), *[secure] * has_tls))
 
 
+@pytest.mark.parametrize("is_app", [False, True])
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_redirect_to_https_needs_domain_only_without_tls_port(has_tls: bool) -> None:
+def test_redirect_to_https_needs_domain_only_without_tls_port(has_tls: bool, is_app: bool) -> None:
     spec = ServiceSpec(annotations=Annotations(name="web"))
     service = Service(id="s", spec=spec, endpoint=web_endpoint(has_tls=has_tls))
-    checks = PortChecks(
-        service, (), ReleasePlan(stack="shop", check_path="/"), {}, has_allowed_hosts=lambda _: False, is_new=True
-    )
+    plan = ReleasePlan(stack="shop", check_path="/", is_app=is_app, file="text")
+    checks = PortChecks(service, (), plan, {}, has_allowed_hosts=lambda _: False, is_new=True)
     for probe in list(checks.plan_probes(0.0, ["t"], None)):
         is_plain = probe.address.scheme == "http"
         checks.record(0.0, probe, HttpResult("/", 301 if is_plain else 200, needs_https=is_plain))
     report = "\n".join(checks.report())
     assert "301" in report
-    assert ("warning: web requires HTTPS" in report) == ("app domain add" in report) == (not has_tls)
+    assert ("requires HTTPS" in report) == ("x-ingress" in report) == (not has_tls and not is_app)
+    assert ("app domain add HOST --app shop" in next(checks.list_addresses()).problem) == (is_app and not has_tls)
 
 
 def test_numbered_port_is_not_reported_beside_domain() -> None:

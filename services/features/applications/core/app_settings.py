@@ -37,7 +37,6 @@ _NEW_KEY: Final = '"$(openssl rand -hex 32)"'
 
 _Flag = Literal["debug", "weak_key", "rejects_host", "needs_https", "needs_build"]
 OVERRIDABLE: Final[dict[_Flag, str]] = {"debug": "DEBUG", "weak_key": "SECRET_KEY", "rejects_host": "ALLOWED_HOSTS"}
-_REDIRECT: Final = "SECURE_SSL_REDIRECT"
 _Name = Annotated[str, Meta(pattern=r"\A[A-Za-z_][A-Za-z0-9_]{0,63}\Z")]
 _CONTROLS_BUILD: Final = re.compile(
     r"(?i)(?:PYTHON(?!_ENV)|PIP_|UV_|NPM_|LD_)\w*|RELEASE_COMMAND|(?:PERSISTENT_)?PATHS?"
@@ -130,7 +129,7 @@ class SettingsAdvice:
             **join_remedies("; ", self._suggest_steps(shows_values=False) if dangers else ()).fields,
             hints=tuple(self.list_steps()) if dangers and not is_offered else (),
             ignores_database=self._settings.ignores_url,
-            warnings=(*self._list_database_warnings(), *self._list_https_warnings()),
+            warnings=tuple(self._list_database_warnings()),
         )
 
     def list_steps(self) -> Iterator[str]:
@@ -188,25 +187,8 @@ class SettingsAdvice:
         return changes
 
     def _list_overridden(self) -> list[str]:
-        known = (*OVERRIDABLE.values(), "DATABASES", _REDIRECT)
+        known = (*OVERRIDABLE.values(), "DATABASES", "SECURE_SSL_REDIRECT")
         return [each for each in known if each in self._variables.get(OVERRIDE_VARIABLE, "")]
-
-    def _list_https_warnings(self) -> Iterator[str]:
-        if "needs_https" not in self._settings.found or not self._app:
-            return
-        lines = [
-            f"{self._name} redirects every request to HTTPS ({_REDIRECT}), but none of its ports has a certificate",
-            "  hint: unless a proxy provides HTTPS, point a host name to the cluster, and run "
-            f"`swarmctl app domain add HOST --app {self._app}`",
-        ]
-        # The command for another problem also sets the variable, and a setup no longer changes it afterward.
-        if self._spec.task.driver == "process" and self._settings.found.isdisjoint(OVERRIDABLE):
-            names = ",".join(dict.fromkeys((*self._list_overridden(), _REDIRECT)))
-            lines += (
-                "  hint: to try it without HTTPS, so that anyone on the network can read passwords and cookies, run:",
-                f"    swarmctl env set {self._app} {OVERRIDE_VARIABLE}={names} && {self._deploy}",
-            )
-        yield "\n".join(lines)
 
     def _format_value(self, change: str, old: str) -> str:
         if change == "key":

@@ -74,5 +74,6 @@ class ProgressQueue:
                 replace(slot, reason="not responding yet") if slot.state is TaskState.STARTING else slot
                 for slot in progress.slots
             )
-            return replace(progress, message=PORT_HINT, slots=tuple(slots))
+            # A process that has run before is more likely slow. If it never responds, its error has the hint.
+            return replace(progress, message=PORT_HINT if each.step.old is None else "", slots=tuple(slots))
         return progress if progress.ended or is_about_canary(progress.message) else replace(progress, message="")

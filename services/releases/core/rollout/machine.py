@@ -239,8 +239,7 @@ class ReleaseMachine:
         diagnosed = frozenset(
             each.name
             for each in services
-            if isinstance(each.state, Starting | Verifying)
-            and (each.state.wants_diagnosis or each.name in self.stack.switches.pending)
+            if isinstance(each.state, Starting | Verifying) and each.state.wants_diagnosis
         )
         has_nodes = any(each.is_open and (each.task_checks or not each.is_converging) for each in services)
         last = self._snapshot

@@ -29,7 +29,6 @@ from swarmbus.kit.model.releases.remedies import suggest_other_check
 from swarmbus.kit.model.releases.verify_settings import get_verify_settings
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
-from swarmbus.kit.model.workloads.completion import has_health_check
 from swarmbus.releases.core.rollout import limits
 from swarmbus.releases.core.rollout.events import Action, Note, Probe
 from swarmbus.releases.core.rollout.failures import PortFailure
@@ -38,7 +37,6 @@ from swarmbus.releases.core.rollout.limits import list_checked_ports
 UNSENT_MAX_S: Final = 60.0
 """How long a check that the cluster can't send is retried, if its deadline is shorter."""
 _HOST_NAME: Final = re.compile(r"[^:]*[a-z][^:]*")
-_INGRESS_HINT: Final = ", or publish port 443 with `x-ingress: {host: NAME, tls: auto}`"
 
 
 HasAllowedHosts = Callable[[ServiceSpec], bool]
@@ -93,14 +91,6 @@ class PortChecks:
         self.domains = service.spec.annotations.labels.get(DOMAINS_LABEL, "").split()
         """The hosts from ``app domain add``, which users can add before their DNS records and variables."""
         self.lacks_certificate = False
-
-    @property
-    def is_serving(self) -> bool:
-        """Whether every checked port works. If none is checked, only a health check shows that a task listens."""
-        results = [port.result for port in self._ports]
-        if not results:
-            return has_health_check(self._service.spec)
-        return all(x is not None and x.is_conclusive and not x.problem for x in results)
 
     def record(self, now: float, probe: Probe, result: HttpResult | None) -> None:
         """Record the end of a probe. The result is None if it shows nothing about the version."""
@@ -221,11 +211,13 @@ class PortChecks:
             is_good = result.is_accepted or 0 < result.status < HTTPStatus.BAD_REQUEST
             is_old = result.is_error and port.before == result.reach
             yield f"{'' if is_good else 'warning: '}{self._describe(port)}{', as before this release' if is_old else ''}"
-            if result.needs_https and not has_tls_port(self._addresses):
+            if self._lacks_https(result) and not self._plan.is_app:  # An application's last line has its remedy.
                 yield f"warning: {name} requires HTTPS, so browsers can't open it on this port"
-                command = f"`swarmctl app domain add HOST --app {self._plan.stack}`"
-                yield f"  hint: run {command}{_INGRESS_HINT * self._plan.has_stack_file}"
+                yield "  hint: publish port 443 with `x-ingress: {host: NAME, tls: auto}`"
             yield from _list_hints(port.address, result, self._plan, is_old=is_old)
+
+    def _lacks_https(self, result: HttpResult) -> bool:
+        return result.needs_https and not has_tls_port(self._addresses)
 
     def list_addresses(self) -> Iterator[PublishedAddress]:
         """Yield the service's addresses, with the results of their checks."""
@@ -235,6 +227,9 @@ class PortChecks:
                 yield replace(address, problem="it has no certificate yet; see `swarmctl app domain ls`")
             elif result is None or not result.is_conclusive:
                 yield replace(address, is_unchecked=True)
+            elif self._plan.is_app and self._lacks_https(result):
+                command = f"swarmctl app domain add HOST --app {self._plan.stack}"
+                yield replace(address, is_http=True, problem=f"it requires HTTPS; run `{command}`")
             else:
                 is_other = bool(result.path) and result.is_accepted and address.port.ingress.http is None
                 is_http = bool(result.status) or (address.is_http and not is_other)

@@ -245,7 +245,8 @@ def describe_restored(plan: ReleasePlan, step: ReleaseStep, service: Service) ->
     restored = "with its previous variables" if plan.is_partial else "its previous version"
     if keeps_deployment(plan, step):
         restored = "with its previous settings"
-    yield Note(f"{service.name} runs {restored} again")
+    if not plan.is_app:  # An application's release ends with one line for all of its processes.
+        yield Note(f"{service.name} runs {restored} again")
     if step.old is not None and step.old.task.container.image != service.spec.task.container.image:
         yield Note(f"warning: {service.name} also lost its earlier update, which was never verified")
 

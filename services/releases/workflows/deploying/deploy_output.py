@@ -71,11 +71,15 @@ def format_deploy_result(
     return ("\n" if as_lines else ". ").join((summary, *sentences))
 
 
-def format_reports(status: ReleaseStatus) -> Iterator[str]:
-    """Yield the lines that end a command's output. The dangers come last."""
-    reports = [each for each in status.settings if each.service not in status.undone]
-    yield from (f"warning: {warning}" for each in reports for warning in each.warnings)
-    for report in (each for each in reports if each.dangers):
+def format_warnings(status: ReleaseStatus) -> Iterator[str]:
+    """Yield the warnings about settings, which precede a command's result."""
+    reports = (each for each in status.settings if each.service not in status.undone)
+    return (f"warning: {warning}" for each in reports for warning in each.warnings)
+
+
+def format_dangers(status: ReleaseStatus) -> Iterator[str]:
+    """Yield the lines about unsafe settings. They follow a command's result, so that no user overlooks them."""
+    for report in (each for each in status.settings if each.dangers and each.service not in status.undone):
         yield f"\nWARNING: {report.service} is not safe to expose"
         yield from (f"  - {danger}" for danger in report.dangers)
         hints = [f"  hint: {hint}" for hint in report.hints]

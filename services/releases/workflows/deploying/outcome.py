@@ -97,7 +97,8 @@ def _describe(
         yield f"these services keep the changes of this deployment: {', '.join(modified)}"
     is_unrestored = bool(status.undone) and status.state is ReleaseState.FAILED
     if lasting and not (down or is_first or remaining or is_unrestored or failing & lasting.keys()):
-        yield f"the previous version of {plan.stack} {'runs again' if changed and status.undone else 'is still running'}"
+        state = "runs again" if changed and status.undone else "is still running"
+        yield f"the previous version of {plan.stack} {state}" + "; fix the cause, and try again" * plan.is_app
     has_removed = any(step.spec is None and step.name not in {each.name for each in services} for step in changed)
     if is_first:
         if not plan.hint_scope.offered:
