@@ -36,7 +36,7 @@ SUSPECTED_S = 86400.0
 
 
 class _StackIndex:
-    """The encoded releases of each stack, and a cache of their issues by stack and service name."""
+    """The encoded releases of each stack, and caches of their records and of their issues."""
 
     def __init__(self, context: IssueContext) -> None:
         self.releases: dict[str, list[Resource]] = {}
@@ -44,6 +44,12 @@ class _StackIndex:
         self.checked: dict[str, list[ReleaseRecord]] = {}
         for resource in filter(get_release_stack, context.state.resources.values()):
             self.releases.setdefault(get_release_stack(resource), []).append(resource)
+        self._records: dict[str, list[ReleaseRecord]] = {}
+
+    def decode(self, stack: str) -> list[ReleaseRecord]:
+        if stack not in self._records:
+            self._records[stack] = decode_releases(self.releases.get(stack, ()))
+        return self._records[stack]
 
 
 def find_release_issues(context: IssueContext, service: Service) -> Iterator[Issue]:
@@ -58,7 +64,7 @@ def find_unsafe_settings_issue(context: IssueContext, service: Service) -> Itera
     if stack not in index.checked:  # Searching the records' bytes first avoids decoding all of them.
         resources = index.releases.get(stack, ())
         has_any = any(b"dangers" in each.spec.payload for each in resources)
-        index.checked[stack] = decode_releases(resources) if has_any else []
+        index.checked[stack] = index.decode(stack) if has_any else []
     for record in reversed(index.checked[stack]):
         release, name = record.release, service.name
         report = next((each for each in record.status.settings if each.service == name), None)
@@ -76,7 +82,7 @@ def _get_stack_issues(context: IssueContext, stack: str) -> dict[str, Issue]:
     index = context.compute_once(_StackIndex)
     if stack not in index.issues:
         resources = index.releases.get(stack, ())
-        records = decode_releases(resources) if any(map(has_release_failed, resources)) else []
+        records = index.decode(stack) if any(map(has_release_failed, resources)) else []
         index.issues[stack] = {
             issue.name: issue for at in range(len(records)) for issue in _find_issues(context, records, at)
         }
@@ -158,7 +164,7 @@ def suggest_release_rollback(context: IssueContext, service: Service, crashed_at
     """Name the verified release that recently gave a crashing process its code or variables, and its rollback."""
     if not is_app_process(service.spec) or is_unscheduled_job(service.spec):
         return NO_REMEDY
-    records = decode_releases(context.compute_once(_StackIndex).releases.get(get_stack_name(service), ()))
+    records = context.compute_once(_StackIndex).decode(get_stack_name(service))
     history = [each.release for each in records]
     for record in (each for each in reversed(records) if each.release.state is not ReleaseState.ROLLED_BACK):
         release, is_rollback = record.release, record.release.restores or record.release.undoes
@@ -188,7 +194,7 @@ def was_job_left_behind(context: IssueContext, service: Service) -> bool:
     """Return whether a one-time service has a version that the rest of its stack never got, or no longer runs."""
     if get_permitted_completion(service.spec) is not Completion.ONCE:
         return False
-    records = decode_releases(context.compute_once(_StackIndex).releases.get(get_stack_name(service), ()))
+    records = context.compute_once(_StackIndex).decode(get_stack_name(service))
     has_verified = False
     for record in records:
         release = record.release
