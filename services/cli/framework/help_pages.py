@@ -15,7 +15,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl init root@10.0.0.5",
         "swarmctl init --engine --name production root@10.0.0.5",
         "swarmctl init root@10.0.0.5:2222 -- --hostname web1 --listen-http unix:///run/swarmbus/docker.sock",
-        "swarmctl init root@10.0.0.5 --recover recovery.kit",
+        "swarmctl init root@10.0.0.5 --recover ~/recovery.kit",
     ),
     "swarmctl import docker": (
         "swarmctl import docker --stack shop",
@@ -308,8 +308,8 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
         "swarmctl events --type task --service web",
     ),
     "swarmctl backup enable": (
-        "swarmctl backup enable sftp://bob@nas/backups --kit recovery.kit --backup-secret SSH_KEY=nas-key",
-        "swarmctl backup enable --kit recovery.kit",
+        "swarmctl backup enable sftp://bob@nas/backups --kit ~/recovery.kit --backup-secret SSH_KEY=nas-key",
+        "swarmctl backup enable --kit ~/recovery.kit",
     ),
     "swarmctl backup create": (
         "swarmctl backup create --passphrase-file /etc/swarm.passphrase swarm.backup",

@@ -313,7 +313,7 @@ def _describe_risks(status: DatabaseStatus, issues: Sequence[Issue], *, may_have
     ):
         yield (
             f"{name} and its backups are both on {status.node}, so they protect against mistakes, but not against the "
-            "loss of that host or its disk: run `swarmctl backup enable s3://HOST/BUCKET --kit recovery.kit`"
+            "loss of that host or its disk: run `swarmctl backup enable s3://HOST/BUCKET --kit ~/recovery.kit`"
         )
     lacks_job = any(each.id.endswith(":backup-job") for each in issues)
     if database.engine is Engine.VALKEY and not (

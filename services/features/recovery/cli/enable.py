@@ -57,7 +57,7 @@ async def _enable(context: Context, flags: argparse.Namespace) -> None:
     from swarmbus.features.recovery.workflows import enable  # noqa: PLC0415 - slow to import
 
     if flags.kit == "-":
-        raise InvalidArgument.at("--kit", "must be a file", flags.kit, "for example, recovery.kit")
+        raise InvalidArgument.at("--kit", "must be a file", flags.kit, "for example, ~/recovery.kit")
     secrets, output = parsing.pairs(flags.backup_secret, "--backup-secret"), context.output
     timeout_s = parsing.parse_optional(parsing.parse_duration_s, flags.timeout, "--timeout")
     await enable.enable_backups(context, flags.destination, secrets, Path(flags.kit), os.environ)

@@ -10,7 +10,7 @@ from swarmbus.features.recovery.messages import GET_REPORT, BackupReport, Report
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.operations.context import Context
 
-ENABLE_COMMAND: Final = "swarmctl backup enable s3://HOST/BUCKET --kit recovery.kit"
+ENABLE_COMMAND: Final = "swarmctl backup enable s3://HOST/BUCKET --kit ~/recovery.kit"
 _POLL_S: Final = 0.25
 _QUIET_S: Final = 5.0
 _CHECK_TIMEOUT_S: Final = 4500.0
