@@ -378,7 +378,7 @@ def _check_address_pools(value: tuple[str, ...]) -> None:
 
 def _check_engine_address(value: str) -> None:
     if not value.startswith(("unix:///", "unix://.")):
-        raise ValueError("must be a local socket: use unix:///path")
+        raise ValueError("must be a local socket, because the engine mounts this node's files: use unix:///path")
 
 
 def _check_trace_collector_url(value: str) -> None:
