@@ -206,7 +206,8 @@ class LocalVolumeInventory:
         note = self._notes[key]
         held = note.held
         is_known = bool(held.size_bytes or held.written_at) and not is_exact
-        if not is_known or abs(size_bytes - held.size_bytes) > max(held.size_bytes / 4, SIZE_STEP_BYTES):
+        step_bytes = max(held.size_bytes / 4, SIZE_STEP_BYTES) if is_known and held.size_bytes else 0
+        if abs(size_bytes - held.size_bytes) > step_bytes:
             held = replace(held, size_bytes=size_bytes)
         if not is_known or written_at - held.written_at > TIME_STEP_S:
             held = replace(held, written_at=written_at)

@@ -138,6 +138,14 @@ def test_volume_size_and_write_time_are_reported_only_after_significant_change(
     assert needs_report(inventory.build_report(()), report) is is_reported
 
 
+def test_first_small_file_changes_reported_size_of_empty_volume() -> None:
+    inventory = LocalVolumeInventory()
+    inventory.apply(listing("data"))
+    for size_bytes in 0, 4096:
+        inventory.record_usage(DATA, size_bytes=size_bytes, written_at=1000.0)
+    assert [held.size_bytes for held in inventory.volumes] == [4096]
+
+
 def test_mounted_volumes_take_priority_when_volume_report_exceeds_size_limit() -> None:
     inventory = LocalVolumeInventory()
     inventory.apply(listing(*(f"v{number}" for number in range(VOLUMES_MAX)), "z"))
