@@ -40,7 +40,7 @@ async def show_stack_history(context: Context, flags: argparse.Namespace) -> Non
     if not releases and not await list_stack_services(context, flags.stack, with_retained=True):
         raise NotFound(f"there is no stack {flags.stack!r}")
     if flags.release is not None:
-        await show_release(context, flags, flags.stack, parse_int(flags.release, "RELEASE"), with_file=True)
+        await show_release(context, flags, flags.stack, parse_int(flags.release, "RELEASE"), is_app=False)
         return
     await print_releases(context, flags, releases, is_detailed=not flags.format and context.output.out.isatty())
 
@@ -78,21 +78,19 @@ def _format_outcome(release: Release) -> str:
     return release.state + (f" ({', '.join(release.failed_services)})" if release.failed_services else "")
 
 
-async def show_release(
-    context: Context, flags: argparse.Namespace, stack: str, number: int, *, with_file: bool
-) -> None:
+async def show_release(context: Context, flags: argparse.Namespace, stack: str, number: int, *, is_app: bool) -> None:
     if flags.quiet or flags.format not in {None, "", "json"}:
         raise InvalidArgument.at("RELEASE", "cannot be combined with --quiet or a template", hint="use --json")
     reply = await context.client.releases.get(stack, number)
-    release, file = reply.release, reply.plan.file if reply.plan and with_file else ""
+    release, file = reply.release, reply.plan.file if reply.plan and not is_app else ""
     if flags.json or flags.format:
         context.output.print_line(to_json(reply))
         return
-    for_script = not context.output.out.isatty()
+    for_script = not (is_app or context.output.out.isatty())
     by = format_actor(release.by, await context.fetch_node_names(), release.account, for_script=for_script)
     lines = [f"release {release.number} of {release.stack}: {_format_outcome(release)}"]
     lines += [f"started {format_timestamp(release.started_at)} by {by}, from {release.source}"]
-    describe_image = format_image if context.output.should_shorten(context.output.out) else str
+    describe_image = format_image if is_app or context.output.should_shorten(context.output.out) else str
     lines += [f"  {name}: {describe_image(image) or 'no image'}" for name, image in release.images.items()]
     if not for_script:
         if release.commit:

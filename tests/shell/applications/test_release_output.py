@@ -247,12 +247,14 @@ def test_old_release_is_not_blamed(run: Any, tmp_path: Path, monkeypatch: pytest
 
 
 def test_history_and_why_speak_of_application(swarmctl: Swarmctl, monkeypatch: pytest.MonkeyPatch) -> None:
-    release = Release(id=ResourceId("r"), stack="blog", number=1, by="", started_at=1.0, state=ReleaseState.SUCCEEDED)
+    release = Release(
+        id=ResourceId("r"), stack="blog", number=1, by="user 0 on n1", started_at=1.0, state=ReleaseState.SUCCEEDED
+    )
     reply = ReleaseReply(release=release, plan=ReleasePlan(stack="blog", file="services: {}"))
     monkeypatch.setattr("swarmbus.client.releases.Releases.get", AsyncMock(return_value=reply))
     shown = swarmctl(shlex.join(suggest_history("blog", is_app=True, number=1).commands[0].argv[1:]))
     assert shown.startswith("release 1 of blog: succeeded\n")
-    assert "services:" not in shown
+    assert ("services:" in shown, "by root on n1" in shown) == (False, True)
     monkeypatch.setattr(Client, "why", AsyncMock(return_value=WhyReply(noun="stack", name="blog")))
     assert swarmctl("why blog") == "application blog is in its desired state\n"
     assert '"stack"' in swarmctl("why blog --json")

@@ -40,7 +40,7 @@ async def _list_releases(app: str, context: Context, flags: argparse.Namespace) 
         raise UsageError("--related only applies to a service or a node", "remove this flag")
     flags.quiet, flags.format = False, None
     if flags.release is not None:
-        await show_release(context, flags, app, parse_int(flags.release, "--release"), with_file=False)
+        await show_release(context, flags, app, parse_int(flags.release, "--release"), is_app=True)
         return
     releases = (await context.client.releases.list(app))[-parse_int(flags.last, "--last", least=1) :]
     await print_releases(context, flags, releases, is_detailed=True)

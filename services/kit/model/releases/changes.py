@@ -17,6 +17,8 @@ from swarmbus.kit.model.releases.records import PlanAction, Release, ReleaseChan
 from swarmbus.kit.model.releases.steps import after_rotations
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.text import parse_assignments
+from swarmbus.kit.model.workloads.app_variables import without_app_variables
+from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE_LABEL
 
 CHANGES_MAX: Final = 30
@@ -50,6 +52,8 @@ def _compare(name: str, old: ServiceSpec | None, new: ServiceSpec | None) -> Rel
         return None if old is None else ReleaseChange(service=name, verb=PlanAction.REMOVE)
     if old is None:
         return ReleaseChange(service=name, verb=PlanAction.CREATE, image=after)
+    if is_unscheduled_job(new):  # Such a job only now receives the variables that earlier releases changed.
+        old, new = without_app_variables(old), without_app_variables(new)
     settings = tuple(dict.fromkeys(_list_settings(old, new)))
     if before != after:
         return ReleaseChange(service=name, old_image=before, image=after, settings=settings)
