@@ -17,8 +17,9 @@ from swarmbus.kit.model.published_addresses import PublishedAddress, choose_main
 from swarmbus.kit.model.releases.commits import find_code_release
 from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.specs import Global, Replicated, ReplicatedJob
+from swarmbus.kit.model.specs import ReplicatedJob, is_job
 from swarmbus.kit.model.stacks import may_access_stack
+from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
@@ -64,10 +65,12 @@ class AppInfo(Value):
     """Whether the deployed code had uncommitted changes."""
     origin: str
     domains: tuple[str, ...]
+    redirects: tuple[str, ...] = ()
+    """The domains that only redirect to another."""
     processes: tuple[AppProcess, ...]
     databases: tuple[str, ...]
     data: tuple[str, ...]
-    """Each local volume that the processes have written to, including their directory, with its node and size."""
+    """Each local volume that the processes have written to, including their directory, with its node and any measured size."""
     maintenance: bool
     admin_only: str
     """Why only admins can deploy the application. Empty if its operators can too."""
@@ -94,6 +97,8 @@ async def list_apps(context: Context) -> list[AppInfo]:
 
 async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) -> list[AppInfo]:
     client, services = context.client, [*own for own in apps.values()]
+    # Read the releases first, so that the counts of a release in progress never appear with its success.
+    histories = {app: await client.releases.list(app) for app in apps}
     statuses = {x.service_id: x for x in await fetch_listed_statuses(client.services, tuple(x.id for x in services))}
     nodes, issues = await client.nodes.list(stale=True), await client.issues.list()
     hosts = await find_public_hosts(context, (each.spec for each in services))
@@ -102,18 +107,19 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
     follows = (await call_method(client, LIST_FOLLOWS, ListFollowsRequest())).follows
     volumes, names = await list_visible_volumes(client), {each.id: each.name for each in nodes}
     failing_ids = {issue.object_id for issue in issues if issue.severity == BAD and issue.kind == "service"}
-    candidates = await client.services.list() if failing_ids else ()
+    failing = [
+        service for service in (await client.services.list() if failing_ids else ()) if service.id in failing_ids
+    ]
+    jobs = tuple({service.id: None for service in (*services, *failing) if is_job(service.spec)})
+    runs = sorted(await client.tasks.list(Filters(service_ids=jobs)) if jobs else (), key=lambda x: x.meta.created_at)
+    last_runs = {task.service_id: task for task in runs}
+    ended_runs = {task.service_id: task for task in runs if task.status.state.terminal}
     failing_stacks = {
-        get_stack_name(service)
-        for service in candidates
-        if service.id in failing_ids and not is_supporting_service(service.spec)
+        get_stack_name(service) for service in failing if _degrades_app(service, ended_runs.get(service.id))
     }
-    scheduled = tuple(service.id for service in services if _get_schedule(service))
-    runs = await client.tasks.list(Filters(service_ids=scheduled)) if scheduled else ()
-    last_runs = {task.service_id: task for task in sorted(runs, key=lambda task: task.meta.created_at)}
     found = []
     for app, own in apps.items():
-        history = await client.releases.list(app)
+        history = histories[app]
         newest, code = history[-1] if history else None, find_code_release((each.spec for each in own), history)
         routes = [x.ingress.http for each in own for x in get_effective_ports(each.spec) if x.ingress.http is not None]
         processes = tuple(_summarize_process(app, each, statuses.get(each.id), last_runs.get(each.id)) for each in own)
@@ -132,10 +138,12 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
             domains=tuple(
                 dict.fromkeys(host for each in routes for host in each.hosts + each.redirect_from if host != ANY)
             ),
+            redirects=tuple(dict.fromkeys(host for each in routes for host in each.redirect_from)),
             processes=processes,
             databases=tuple(sorted({x.name for each in own for x in list_attachments(each.spec)})),
             data=tuple(
-                f"{each.name} on {names.get(each.node_id, each.node_id)} ({format_size(each.held.size_bytes)})"
+                f"{each.name} on {names.get(each.node_id, each.node_id)}"
+                + (f" ({format_size(each.held.size_bytes)})" if each.held.size_bytes else "")
                 for each in volumes
                 if each.held.made_at and any(can_mount_volume(x.spec.task, get_volume_key(each.held)) for x in own)
             ),
@@ -147,6 +155,17 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
         )
         found.append(info)
     return found
+
+
+def _degrades_app(failing: Service, ended_run: Task | None) -> bool:
+    """Return whether a service's issue counts. A job's doesn't while it waits, or after its version was replaced."""
+    if is_supporting_service(failing.spec):
+        return False
+    if not is_job(failing.spec):
+        return True
+    if ended_run is None or ended_run.spec_version != failing.spec_version:
+        return False
+    return ended_run.status.state in {TaskState.FAILED, TaskState.REJECTED}
 
 
 async def _fetch_operator_stacks(context: Context) -> dict[str, tuple[str, ...]] | None:
@@ -162,12 +181,13 @@ def _get_schedule(service: Service) -> str:
 
 
 def _summarize_process(app: str, service: Service, status: ServiceStatus | None, last_run: Task | None) -> AppProcess:
+    last_run = last_run if _get_schedule(service) else None
     return AppProcess(
         name=service.name.removeprefix(f"{app}_"),
         service=service.name,
         running=status.running if status else 0,
         desired=status.desired if status else 0,
-        is_job=not isinstance(service.spec.mode, Replicated | Global),
+        is_job=is_job(service.spec),
         is_asleep=is_asleep(service),
         schedule=_get_schedule(service),
         last_run_at=last_run.meta.created_at if last_run else 0.0,
