@@ -73,7 +73,7 @@ class PackagedApp(BuiltApp):
     variables: BuildVariables | None
 
 
-async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions]) -> None:
+async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOptions], *, has_stack_file: bool) -> None:
     """Warn about secret files that aren't uploaded."""
     selections = dict.fromkeys((x.folder, x.include, x.secret_files) for x in builds.values() if x.folder is not None)
     for selection in selections:
@@ -84,6 +84,8 @@ async def warn_about_files(context: Context, builds: Mapping[str, ImageBuildOpti
                 "  hint: use `swarmctl secret create` to pass secrets to an application, or name the file in x-include "
                 "to upload it (except .env); a build reads the file only if Git tracks it, and the stack doesn't "
                 "declare it as a secret or env file"
+                if has_stack_file
+                else "  hint: pass their values to the application with `swarmctl env set`"
             )
             if any(name.rpartition("/")[2] in sensitive_files.REGISTRY_FILES for name in names):
                 context.output.print_to_stderr(

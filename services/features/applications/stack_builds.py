@@ -69,7 +69,7 @@ async def build_images(
     plan: Callable[[StackFile, Programs], Awaitable[DeploymentPlan]],
 ) -> tuple[DeploymentPlan, BuiltImages]:
     await _check_may_upload(context, file)
-    await warn_about_files(context, file.builds)
+    await warn_about_files(context, file.builds, has_stack_file=not (scope and scope.keeps_replicas))
     existing, variables = snapshot.service_specs, snapshot.variables
     async with (
         collect_build_logs(context, file.name) as logs,

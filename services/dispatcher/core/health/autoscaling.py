@@ -149,7 +149,8 @@ def _describe_maximum(view: PlannerView, service: Service, scaler: ServiceScaler
     minimum, maximum = scaler.autoscale.min_replicas, scaler.autoscale.max_replicas
     needed = max(maximum + 1, ceil(round(scaler.average_demand, 1)))
     suggested = min(needed, 2 * maximum)  # An overloaded service's backlog overstates its need.
-    remedy = suggest("run ", swarmctl("service scale", f"{service.name}={minimum}..{suggested}"))
+    stack, size = get_stack_name(service), f"{minimum}..{suggested}"
+    remedy = suggest("run ", suggest_scaling(stack, (service.name,), size, is_app=is_app_process(service.spec)))
     try:
         larger = replace(service, spec=with_replica_range(service.spec, minimum, suggested))
         check_objects_within_quota(view, [(view.services.get(service.id), larger)])

@@ -13,7 +13,6 @@ from swarmbus.kit.features import load_parts
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.stored_logins import format_login_command
-from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.reasons import ReasonCode
@@ -22,7 +21,7 @@ from swarmbus.kit.model.status.remedy import NO_REMEDY, Placeholder, Remedy, sug
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.syntax.image_names import is_in_builtin_registry
 from swarmbus.kit.model.workloads.app_variables import is_app_process
-from swarmbus.kit.model.workloads.completion import is_migration
+from swarmbus.kit.model.workloads.completion import is_migration, is_unscheduled_job
 from swarmbus.kit.state.view import StoreView
 
 JOB_REMEDY = (
@@ -40,7 +39,7 @@ def format_logs_command(service: Service) -> Remedy:
 
 
 def format_restart_command(service: Service) -> Remedy:
-    if is_app_process(service.spec) and not is_job(service.spec) and (app := get_stack_name(service)):
+    if is_app_process(service.spec) and not is_unscheduled_job(service.spec) and (app := get_stack_name(service)):
         return swarmctl("app restart", app, "--process", service.name.removeprefix(f"{app}_"))
     return swarmctl("service update --force", service.name)
 
@@ -83,22 +82,20 @@ def suggest_memory_fix(service: Service) -> Remedy:
 def suggest_exit_fix(service: Service, task: Task) -> Remedy:
     """Return the remedy for a task that exited or was rejected. Logs are suggested only if the task has run."""
     reason, name = get_status_reason(task.status), service.name
-    code = reason.code
+    code, is_app = reason.code, is_app_process(service.spec)
     if task.status.state is TaskState.COMPLETE:
-        return suggest("run the process in the foreground" if is_app_process(service.spec) else FOREGROUND_REMEDY)
+        return suggest("run the process in the foreground" if is_app else FOREGROUND_REMEDY)
     if code is ReasonCode.IMAGE_UNAVAILABLE:
-        remedy = suggest(
-            "make the image available to the nodes, or run ",
-            swarmctl("service update --image", Placeholder("IMAGE"), name),
-        )
-        return suggest(remedy, suggest_registry_login(service, task))
+        update = suggest("run ", swarmctl("service update --image", Placeholder("IMAGE"), name))
+        other = "deploy again" if is_app else update
+        return suggest("make the image available to the nodes, or ", other, suggest_registry_login(service, task))
     if code is ReasonCode.OUT_OF_MEMORY and service.spec.task.resources.limits.memory_bytes:
         return suggest_memory_fix(service)
     if task.status.state is TaskState.REJECTED or code in _MOUNT_CODES:
         return suggest_rejection_fix(reason, name)
     remedy = suggest("fix the cause of the failure; check ", format_logs_command(service))
-    if code is ReasonCode.NEVER_HEALTHY:
+    if code is ReasonCode.NEVER_HEALTHY and not is_app:
         return suggest(remedy, ", or allow more time for startup with --health-start-period")
-    if fix := suggest_missing_program_fix(task.status, (), is_app=is_app_process(service.spec)):
+    if fix := suggest_missing_program_fix(task.status, (), is_app=is_app):
         return suggest(remedy, f"; {fix}")
     return remedy

@@ -71,6 +71,7 @@ from swarmbus.kit.model.status.remedy import (
 )
 from swarmbus.kit.model.status.status_reasons import get_status_reason
 from swarmbus.kit.model.storage.local_volumes import is_background_copy
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.completion import Completion, get_permitted_completion
 from swarmbus.kit.model.workloads.constraints import HELD, parse_constraints
 from swarmbus.kit.model.workloads.isolation import PROCESS_ISOLATION
@@ -141,11 +142,12 @@ def _find_root_task_issue(context: IssueContext, service: Service) -> Iterator[I
     for task in islice(context.state.tasks_of_service(service.id).values(), INSPECTED_TASKS_MAX):
         if is_task_running(task) and (reason := get_status_reason(task.status)).code is ReasonCode.RUNS_AS_ROOT:
             text = f"service {service.name} {describe_reason(reason)}, because its node has no sandbox"
+            keep = suggest("; to keep running as root, run ", swarmctl("service update --user root", service.name))
             remedy = suggest(
                 "move the files, or repair the sandbox with ",
                 host_command("supervisor doctor"),
-                " on that node; to keep running as root, run ",
-                swarmctl("service update --user root", service.name),
+                " on that node",
+                "" if is_app_process(service.spec) else keep,
             )
             since = task.status.applied_at
             yield build_service_issue("service", service, WARN, text, "root", since=since, remedy=remedy)

@@ -36,8 +36,9 @@ from swarmbus.kit.model.liveness import (
     is_task_on_node,
     is_task_running,
 )
-from swarmbus.kit.model.objects import Node, Service, Task, format_node_name
+from swarmbus.kit.model.objects import Node, Service, Task, format_node_name, get_stack_name
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command
+from swarmbus.kit.model.releases.remedies import suggest_scaling
 from swarmbus.kit.model.specs import Dependency, is_job
 from swarmbus.kit.model.states import DependencyCondition, RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import STEADY_S
@@ -56,6 +57,7 @@ from swarmbus.kit.model.workloads.completion import (
     has_exited_as_planned,
     is_migration,
 )
+from swarmbus.kit.model.workloads.one_off_tasks import is_detached
 from swarmbus.kit.model.workloads.spec_equivalence import is_same_code
 from swarmbus.kit.state.view import get_task_node, get_task_spec
 
@@ -87,6 +89,8 @@ def diagnose_task(view: PlannerView, task: Task, placements: PlacementAnalyzer, 
             "cleanup: the service was removed, so the task is removed after it stops",
             since=task.status.timestamp,
         )
+    if is_detached(service.spec) and state >= TaskState.RUNNING:
+        return _describe_detached_command(view, service, task)
     if state.terminal:
         return _diagnose_terminated_task(view, service, task, now)
     if not is_task_active(task):
@@ -110,6 +114,18 @@ def diagnose_task(view: PlannerView, task: Task, placements: PlacementAnalyzer, 
     if state is TaskState.PENDING:
         return _diagnose_pending_task(view, task, placements)
     return _diagnose_assigned_task(view, service, task, now)
+
+
+def _describe_detached_command(view: PlannerView, service: Service, task: Task) -> Issue:
+    state = task.status.state
+    if state is TaskState.RUNNING:
+        stop = suggest_scaling(get_stack_name(service), (service.name,), "0", is_app=True)
+        remedy = suggest("wait, or stop it with ", stop)
+        return _build_task_finding(view, task, "the command to exit", since=get_task_finish_time(task), remedy=remedy)
+    if state is TaskState.COMPLETE:
+        return as_final(_build_task_finding(view, task, f"the command {EXITED_WITH_ZERO}"))
+    text = f"the command failed: {describe_exit(task) or 'its node stopped it'}"
+    return replace(as_final(_build_task_finding(view, task, text, failed=task)), needs_user=True)
 
 
 def _diagnose_new_task(view: PlannerView, service: Service, task: Task) -> Issue:
@@ -136,6 +152,8 @@ def _diagnose_new_task(view: PlannerView, service: Service, task: Task) -> Issue
 
 def _suggest_dependency_fix(view: PlannerView, service: Service, dependency: Dependency) -> Remedy:
     awaited = view.find_service_by_name(dependency.service)
+    if awaited is not None and is_app_process(service.spec) and can_dependency_be_met(view, dependency):
+        return suggest("see ", swarmctl("why", awaited.name))
     remove = suggest(
         "remove the dependency with ", swarmctl("service update --depends-on-rm", dependency.service, service.name)
     )

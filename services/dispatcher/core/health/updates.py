@@ -18,6 +18,7 @@ from swarmbus.dispatcher.core.health.nodes import find_condition_issue
 from swarmbus.dispatcher.core.health.placement import PlacementAnalyzer, PlacementResult
 from swarmbus.dispatcher.core.health.remedies import (
     REDEPLOY_REMEDY,
+    format_restart_command,
     format_rollback_command,
     has_deployments,
     suggest_registry_login,
@@ -50,6 +51,7 @@ from swarmbus.kit.model.status.remedy import (
 )
 from swarmbus.kit.model.status.status_reasons import get_update_reason
 from swarmbus.kit.model.storage.local_volumes import has_mounts
+from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_update_held, is_waiting_for_promotion
 from swarmbus.kit.model.workloads.images_in_use import describe_running_images, may_run_several_images
 
@@ -60,7 +62,7 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
     status = service.update_status
     if status is None or status.state is UpdateState.COMPLETED:
         return
-    reason = get_update_reason(status)
+    reason, is_app = get_update_reason(status), is_app_process(service.spec)
     failed = view.tasks.get(TaskId(reason.task_id))
     login = suggest_registry_login(service, failed)
     rotate = _suggest_rotating_again(view, service) if reason.code is ReasonCode.ROTATION_FAILED else NO_REMEDY
@@ -75,7 +77,7 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
                     **suggest(
                         rotate,
                         "fix the cause, and deploy again. To keep the version that runs, deploy that again, or run ",
-                        swarmctl("service update", service.name),
+                        format_restart_command(service) if is_app else swarmctl("service update", service.name),
                         login,
                         suggest(". For the failed task's output, run ", swarmctl("logs", reason.task_id))
                         if failed is not None and failed.status.state is not TaskState.REJECTED and not login.text
@@ -114,7 +116,8 @@ def diagnose_update(view: PlannerView, service: Service, name: str, placements: 
     )
     # Resuming a failed update spreads the failure, so that option comes last.
     fix = suggest(REDEPLOY_REMEDY if has_deployments(view, service) else "change the spec")
-    remedies = (*rollback, fix, resume) if reason.has_failed else (resume, suggest("change the spec"), *rollback)
+    after_failure = (*rollback, fix) if is_app else (*rollback, fix, resume)
+    remedies = after_failure if reason.has_failed else (resume, suggest("change the spec"), *rollback)
     awaited = "user action" if paused else "the update to complete"
     if paused and reason.has_failed:
         awaited = describe_update_owner(view, service) or awaited
@@ -179,14 +182,13 @@ def diagnose_mixed_images(view: PlannerView, service: Service, name: str) -> Ite
     tasks = view.tasks_of_service(service.id).values()
     images = describe_running_images(tasks, view.get_spec_versions(service.id).values())
     if images:
+        update = swarmctl("service update --image", service.spec.task.container.image, service.name)
+        how = "deploy again" if is_app_process(service.spec) else suggest("redeploy its stack, or run ", update)
         yield Issue(
             about=name,
             state="runs different images",
             waits_for=f"all tasks to run the same image: {images}",
-            **suggest(
-                "set the image again so that it is resolved once for all tasks: redeploy its stack, or run ",
-                swarmctl("service update --image", service.spec.task.container.image, service.name),
-            ).fields,
+            **suggest("set the image again so that it is resolved once for all tasks: ", how).fields,
         )
 
 
@@ -225,7 +227,7 @@ def find_superseded_secret_issue(context: IssueContext, service: Service) -> Ite
         remedy = promote if is_canary else resume
         remedy = suggest(remedy, suggest(", or ", swarmctl("service abort", name)) if can_abort_update(service) else "")
     elif may_use_newer_versions(view, service.spec):
-        remedy = suggest("run ", swarmctl("service update --force", name))
+        remedy = suggest("run ", format_restart_command(service))
     else:  # An operator may have written the current version.
         remedy = suggest("as an admin, pass the value to ", swarmctl("secret rotate", old.name))
     text = f"service {name} still uses version {old.number} of secret {old.name}, which was replaced"

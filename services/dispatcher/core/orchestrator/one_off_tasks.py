@@ -21,7 +21,7 @@ from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.build_tasks import is_build_task
-from swarmbus.kit.model.workloads.one_off_tasks import DETACHED_LABEL, START_TIMEOUT_S, is_one_off
+from swarmbus.kit.model.workloads.one_off_tasks import START_TIMEOUT_S, is_detached, is_one_off
 from swarmbus.kit.state.state import ObjectChangeEvent
 from swarmbus.kit.state.tables import Table
 from swarmbus.kit.state.view import StoreView
@@ -79,7 +79,7 @@ class OneOffCleanupLoop:
             service = view.services.get(ServiceId(str(key)))
             if service is None or not is_one_off(service.spec) or self._commands.get(service.id):
                 continue
-            if DETACHED_LABEL in service.spec.annotations.labels:
+            if is_detached(service.spec):
                 tasks = view.tasks_of_service(service.id).values()
                 is_over = bool(tasks) and all(
                     task.status.state.terminal and now >= task.meta.updated_at + DETACHED_RESULT_S for task in tasks

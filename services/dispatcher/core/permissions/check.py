@@ -60,6 +60,7 @@ from swarmbus.kit.model.ownership import get_owner_id
 from swarmbus.kit.model.port_protections import keep_protections
 from swarmbus.kit.model.previous_release.version_labels import lists_only_own_images, without_version_labels
 from swarmbus.kit.model.retained_objects import is_retained
+from swarmbus.kit.model.security.admin_only import describe_host_access
 from swarmbus.kit.model.security.app_sharing import format_share_command, list_unshared_apps
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.grants import Grant
@@ -391,8 +392,9 @@ class PermissionCheck:
     def _judge_claims(self, claims: Claims, before: ServiceSpec | None) -> Iterator[str]:
         protection, granted = self._protection, Claims(before or _NO_SPEC)
         for found in protection.list_host_access(claims):
-            remedy = f", unless it has isolation {CONFINED} and an overlay network" if found == "driver process" else ""
-            yield f"the service would have host access ({found}), which exposes the node's keys{remedy}"
+            can_confine = found == "driver process" and not is_app_process(claims.spec)
+            remedy = f", unless it has isolation {CONFINED} and an overlay network" if can_confine else ""
+            yield f"the service would have {describe_host_access(found, claims.spec)}, which exposes the node's keys{remedy}"
         yield service_label_denial(claims.spec, before)
         yield find_image_denial(claims.spec, before, self._state.services.values())
         yield from self._judge_references(claims, granted)

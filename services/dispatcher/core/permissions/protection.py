@@ -21,6 +21,7 @@ from swarmbus.kit.model.networking.exclusive_hostnames import find_hostname_over
 from swarmbus.kit.model.networking.port_sharing import is_port_shareable
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.objects_part import get_data_store_name, is_internal_secret
+from swarmbus.kit.model.security.admin_only import describe_host_access
 from swarmbus.kit.model.security.claims import Claims, MountedVolumes
 from swarmbus.kit.model.security.host_volumes import list_host_volumes
 from swarmbus.kit.model.security.system_secrets import find_system_secrets
@@ -103,7 +104,7 @@ class Protection:
         """Return the reasons that a spec is privileged, worded to follow the service's name."""
         secrets = (each.secret_name for each in spec.task.container.secrets)
         return [
-            *(f"has host access ({setting})" for setting in self.list_host_access(Claims(spec))),
+            *(f"has {describe_host_access(setting, spec)}" for setting in self.list_host_access(Claims(spec))),
             *(f"uses the system secret {name}" for name in secrets if name.lower() in self.system_secrets),
         ]
 

@@ -22,7 +22,7 @@ NEW_PROCESS_POLL_S: Final = 2.0
 
 def _add_arguments(parser: CommandParser) -> None:
     add_app_argument(parser)
-    add_boolean_flag(parser, "--build", help="show the log and versions of an application's or stack's last build")
+    add_boolean_flag(parser, "--build", help="show the log and versions of an application's last build")
     parser.add_argument("--release", type=int, metavar="NUMBER", help="show the build of this release")
 
 

@@ -24,6 +24,7 @@ from swarmbus.features.applications.workflows.app_lookup import find_directory_a
 from swarmbus.features.applications.workflows.one_off import open_one_off_command, start_detached_command
 from swarmbus.kit.errors import NotFound
 from swarmbus.kit.messages.exec import RunCommand
+from swarmbus.kit.model.releases.remedies import suggest_scaling
 from swarmbus.operations.stacks import list_stack_services
 from swarmbus.spec.suggestions import find_closest_name
 
@@ -34,9 +35,7 @@ _SEPARATOR_HINT: Final = "put -- before the command: `swarmctl run --app APP -- 
 
 def _add_arguments(parser: CommandParser) -> None:
     add_app_argument(parser, positional=True)
-    parser.add_argument(
-        "--process", metavar="NAME", help="copy the settings of this process or service of the stack (default: web)"
-    )
+    parser.add_argument("--process", metavar="NAME", help="copy the settings of this process (default: web)")
     terminal = parser.add_mutually_exclusive_group()
     terminal.add_argument(
         "-t", "--tty", action="store_true", help="allocate a pseudo-terminal (default: if input and output are one)"
@@ -108,7 +107,8 @@ async def _run_one_off_command(context: Context, flags: argparse.Namespace) -> i
         name = await start_detached_command(context, app, command, flags.process or "")
         context.output.print_line(name)
         context.output.print_to_stderr(
-            f"started: see `swarmctl logs -f {name}`, and `swarmctl why {name}` for the result"
+            f"started: see `swarmctl logs -f {name}`, and `swarmctl why {name}` for the exit code\n"
+            f"to stop it, run {suggest_scaling(app, (name,), '0', is_app=True)}"
         )
         return 0
     async with open_one_off_command(context, app, command, flags.process or "") as session:

@@ -58,7 +58,7 @@ async def fetch_app_processes(context: Context, app: str) -> list[Service]:
         return apps[app]
     error = NotFound(f"application {app!r} not found in the cluster")
     if app and await list_stack_services(context, app):
-        error.add_note(f"stack {app} has no service that `swarmctl deploy` built: see `swarmctl stack services {app}`")
+        error.add_note(f"{app} has no process that was built from source: see `swarmctl why {app}`")
     else:
         error.add_note(did_you_mean(app, list(apps)) or "`swarmctl app ls` lists the applications")
     raise error

@@ -109,9 +109,9 @@ def choose_source_service(app: str, services: Sequence[Service], process: str) -
     else:
         candidates = [each for each in services if is_app_process(each.spec)]
     if not candidates:
-        error = NotFound(f"{app} has no service {process!r}" if process else f"{app} has no process built from source")
+        error = NotFound(f"{app} has no process {process!r}" if process else f"{app} has no process built from source")
         names = ", ".join(each.name.removeprefix(f"{app}_") for each in services)
-        error.add_note(f"choose one of its services with --process: {names}")
+        error.add_note(f"choose one with --process: {names}")
         raise error
     # Prefer the web process, and choose a one-time job last, because such a job keeps the failed version after a failed
     # deployment or a rollback.

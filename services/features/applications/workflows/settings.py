@@ -12,7 +12,7 @@ from swarmbus.kit.model.apps.app import AppChange, Domain
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import ReleasePlan, find_current_release
 from swarmbus.kit.model.releases.remedies import suggest_scaling
-from swarmbus.kit.model.specs import Global, Replicated, ServiceSpec
+from swarmbus.kit.model.specs import Replicated, ServiceSpec, is_job
 from swarmbus.kit.model.workloads.scaling import with_fixed_replicas, with_replica_range
 from swarmbus.kit.model.workloads.service_size import DECLARED_SIZE, record_declared_size, with_declared_size
 from swarmbus.operations.app_processes import list_lasting_processes, render_change
@@ -90,8 +90,8 @@ def _with_size(spec: ServiceSpec, size: ServiceSize) -> ServiceSpec:
 
 @in_turn
 async def restart_app(deployment: Deployment, app: str, processes: Sequence[str] = ()) -> None:
-    """Replace the tasks of these process types, or of all, with a rolling update."""
-    selected = await _select_processes(deployment.context, app, dict.fromkeys(processes))
+    """Replace the tasks of these process types, or of all, with a rolling update. A named job runs now."""
+    selected = await _select_processes(deployment.context, app, dict.fromkeys(processes), with_jobs=bool(processes))
     if not (running := [each for each in selected if each.spec.mode != Replicated(replicas=0)]):
         raise FailedPrecondition(f"cannot restart {', '.join(processes) or app}: it has no replicas")
     specs = [with_forced_update(each.spec) for each in running]
@@ -107,10 +107,12 @@ async def _release_specs(
     return bool(plan.steps)
 
 
-async def _select_processes(context: Context, app: str, types: Collection[str]) -> list[Service]:
+async def _select_processes(
+    context: Context, app: str, types: Collection[str], *, with_jobs: bool = False
+) -> list[Service]:
     """Return the long-running processes of these types, or all of them. Raises NotFound."""
     lasting = await list_lasting_processes(context, app)
-    known = {x.name.removeprefix(f"{app}_"): x for x in lasting if isinstance(x.spec.mode, Replicated | Global)}
+    known = {x.name.removeprefix(f"{app}_"): x for x in lasting if with_jobs or not is_job(x.spec)}
     if not known:
         raise NotFound(
             f"application {app!r} is not deployed, or has only jobs", hint="`swarmctl app ls` lists the applications"

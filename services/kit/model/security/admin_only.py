@@ -7,6 +7,13 @@ from typing import Final, NamedTuple
 
 from swarmbus.kit.model.security.host_access import task_host_access
 from swarmbus.kit.model.specs import ServiceSpec
+from swarmbus.kit.model.workloads.app_variables import is_app_process
+
+
+def describe_host_access(setting: str, spec: ServiceSpec) -> str:
+    """Return the phrase for a setting that gives host access. An application's user never chose a driver."""
+    is_implicit = setting == "driver process" and is_app_process(spec)
+    return f"host access ({'runs without a container' if is_implicit else setting})"
 
 
 class AdminOnly(NamedTuple):
@@ -18,7 +25,7 @@ class AdminOnly(NamedTuple):
     def describe(self, spec: ServiceSpec, *, is_current: bool = False) -> str:
         """Return the reason that a planned or current spec is admin-only, or an empty string."""
         if access := task_host_access(spec.task):
-            return f"has host access ({access})"
+            return f"has {describe_host_access(access, spec)}"
         key = "service", spec.annotations.name.lower()
         if key in self.trusted and not (is_current and key in self.newly_trusted):
             return "is the login service of an admin-only service"

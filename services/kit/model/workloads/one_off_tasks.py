@@ -34,3 +34,7 @@ def is_reader(spec: ServiceSpec | SpecVersion) -> bool:
 
 def is_one_off(spec: ServiceSpec) -> bool:
     return ONE_OFF_LABEL in spec.annotations.labels and isinstance(spec.mode, ReplicatedJob)
+
+
+def is_detached(spec: ServiceSpec) -> bool:
+    return is_one_off(spec) and DETACHED_LABEL in spec.annotations.labels

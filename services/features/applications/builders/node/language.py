@@ -85,7 +85,7 @@ DISABLE_VARIABLE: Final = "DISABLE_NODE"
 _OTHER_PROGRAMS: Final = frozenset({"python", "python3", "ruby", "bundle", "php", "java"})
 _PREBUILT_WARNING: Final = (
     "node_modules is among the uploaded files, so no packages are installed and no build script runs; "
-    "to run them, remove it from Git and from x-include"
+    "to run them, don't commit or include it"
 )
 _ENV: Final = {"NODE_ENV": "production", "NPM_CONFIG_UPDATE_NOTIFIER": "false"}
 _HOST_VARIABLES: Final = re.compile(r"(?i)npm_config_.*|yarn_(npm_.*|registry)|npm_token|node_auth_token")

@@ -1,4 +1,4 @@
-"""``swarmctl app allow-dockerfile``: lets a stack build Dockerfiles on the cluster."""
+"""``swarmctl app allow-dockerfile``: lets an application or a stack build Dockerfiles on the cluster."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from swarmbus.kit.model.syntax.image_names import is_stack_name
 
 @declare_command(
     "allow-dockerfile",
-    "let a stack build Dockerfiles on the cluster",
-    argument("stack", metavar="APP", nargs="?", help="application or stack (default: list the allowed ones)"),
+    "let an application build Dockerfiles on the cluster",
+    argument("stack", metavar="APP", nargs="?", help="name of the application (default: list the allowed ones)"),
     argument("--revoke", action="store_true", help="deny further builds; a running build continues"),
 )
 async def _allow_dockerfile(context: Context, flags: argparse.Namespace) -> None:
     client, stack = context.client, flags.stack
     if (stack is not None or flags.revoke) and not is_stack_name(stack or ""):
-        raise InvalidArgument.at("APP", "must be the name of a stack", stack or "")
+        raise InvalidArgument.at("APP", "must be the name of an application", stack or "")
     if not await context.is_admin():
-        raise PermissionDenied("only admins can choose which stacks build Dockerfiles: ask an admin")
+        raise PermissionDenied("only admins can choose which applications build Dockerfiles: ask an admin")
     known = await client.resources.list(Filters(kinds=(KIND,)))
     if stack is None:
         for name in sorted(each.spec.payload.decode(errors="replace") for each in known):

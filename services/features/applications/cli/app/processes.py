@@ -17,7 +17,9 @@ from swarmbus.cli.stack.deploy_command import create_deployment
 from swarmbus.cli.stack.stack import add_deploy_wait_flags
 from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
+from swarmbus.kit.model.workloads.one_off_tasks import is_detached
 from swarmbus.operations.scaling import parse_service_size
+from swarmbus.operations.stacks import list_stack_services
 from swarmbus.releases.workflows.stack.options import DeployOptions
 
 
@@ -45,6 +47,14 @@ async def _scale(context: Context, flags: argparse.Namespace) -> CommandExitCode
             raise UsageError(f"process {name!r} is specified twice", "remove one of them")
         sizes[name] = parse_service_size(size, name)
     app = await resolve_app(context, flags)
+    for service in await list_stack_services(context, app, with_one_off=True):
+        name = service.name.removeprefix(f"{app}_")
+        if is_detached(service.spec) and name in sizes and sizes[name].replicas == 0:
+            await context.client.services.remove(service.id)
+            context.output.print_to_stderr(f"stopping {service.name}")
+            del sizes[name]
+    if not sizes:
+        return CommandExitCode.OK
     deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
     if not await scale_app(deployment, app, sizes):
         context.output.print_to_stderr(f"{app} already has this scale")
@@ -56,7 +66,9 @@ async def _scale(context: Context, flags: argparse.Namespace) -> CommandExitCode
     "restart",
     "restart an application with a rolling update",
     partial(add_app_argument, positional=True),
-    repeatable_flag("--process", metavar="TYPE", help="restart only this process type, such as web"),
+    repeatable_flag(
+        "--process", metavar="TYPE", help="restart only this process type, such as web, or run this scheduled job now"
+    ),
     partial(add_deploy_wait_flags, is_app=True),
 )
 async def _restart(context: Context, flags: argparse.Namespace) -> CommandExitCode:
