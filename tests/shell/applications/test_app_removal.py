@@ -20,7 +20,7 @@ from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows.policies import apply_volume_options
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.apps.app import AppChange
-from swarmbus.kit.model.objects import JobStatus, Resource, SavedVolume
+from swarmbus.kit.model.objects import JobStatus, Resource, SavedVolume, Service
 from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, encode_user_resource
 from swarmbus.kit.model.spec_edits import add_labels, replace_container, replace_task
 from swarmbus.kit.model.specs import Mount
@@ -28,7 +28,15 @@ from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.transaction import build_update_op, create
 from swarmbus.operations.apps import fetch_app, store_app_change
-from tests.shell.databases.test_database_guards import ADMIN, OPERATOR, SHOP, build_cluster, define, make_preview
+from tests.shell.databases.test_database_guards import (
+    ADMIN,
+    OPERATOR,
+    SHOP,
+    build_cluster,
+    define,
+    make_preview,
+    to_step,
+)
 from tests.shell.databases.test_database_operations import Cluster
 from tests.shell.databases.test_database_operations import replace_programs as replace_programs
 from tests.support.components.user_requests import build_spec
@@ -111,18 +119,31 @@ def test_teammates_do_not_get_next_application_with_same_name(cluster: Cluster) 
 
 @pytest.mark.parametrize("expires", [True, False])
 def test_removal_waits_for_database_of_preview(monkeypatch: pytest.MonkeyPatch, expires: bool) -> None:
-    cluster = build_cluster(make_preview, define("shop_db", is_preview=True))
-    monkeypatch.setattr(StackExpiryLoop, "_has_expired", lambda *_: expires)
-    with nullcontext() if expires else pytest.raises(FailedPrecondition, match="shop_db has not stopped"):
+    cluster = build_cluster(*[make_preview] * expires, define("shop_db", is_preview=True))
+    monkeypatch.setattr(StackExpiryLoop, "_has_expired", lambda *_: False)
+    with pytest.raises(FailedPrecondition, match="shop_db has not stopped") if expires else nullcontext():
         remove(cluster)
-    assert bool(cluster.databases) != expires
+    assert bool(cluster.databases) == expires
 
 
-def test_backup_is_named_and_its_job_is_removed(cluster: Cluster) -> None:
-    key, options = VolumeKey(engine="", name="shop_files"), BackupOptions(to="s3://host/bucket", cron="@daily")
+def test_restore_of_database_attaches_it_as_before(cluster: Cluster) -> None:
+    cluster.run(to_step("attach shop_db shop --as MAIN -e DB_HOST -d"))
+    key = VolumeKey(engine="", name=SHOP.instance.archive_volume)
+    back_up(cluster, key)
+    attach = "db attach shop_db shop '--env=DB_HOST={host}' --as MAIN"
+    assert f"--app shop --from s3://host/bucket && swarmctl {attach}`" in remove(cluster)
+
+
+def back_up(cluster: Cluster, key: VolumeKey) -> Service:
+    options = BackupOptions(to="s3://host/bucket", cron="@daily")
     job = cluster.run(lambda context: apply_volume_options(context, key, options)).job
     status = JobStatus(saved=(SavedVolume(id="a", at=cluster.now),))
     cluster.write(build_update_op(replace(cluster.state.services[job.id], job_status=status)))
+    return job
+
+
+def test_backup_is_named_and_its_job_is_removed(cluster: Cluster) -> None:
+    job = back_up(cluster, VolumeKey(engine="", name="shop_files"))
     assert "`swarmctl volume restore node/shop_files --as shop_files --from s3://host/bucket`" in remove(cluster)
     assert job.id not in cluster.state.services
 

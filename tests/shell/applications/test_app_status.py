@@ -126,17 +126,19 @@ def list_tasks(blog: Blog, name: str, state: TaskState) -> list[Task]:
     return [task for task in tasks if task.status.state is state]
 
 
-def test_job_degrades_application_only_while_its_current_version_has_failed(run: Any) -> None:
+def test_failed_job_degrades_application_until_printed_command_succeeds(run: Any) -> None:
     async def test(blog: Blog) -> None:
         await blog.deploy(render_app("v1"))
         code, output = await run_command(blog, "app", "restart", "blog", "--process", "tidy", "--stable=0s")
-        assert code == 0, output
+        assert (code, "`swarmctl logs blog_tidy`" in output) == (0, True), output
         await eventually(lambda: list_tasks(blog, "blog_tidy", TaskState.RUNNING))
         await report_exit(blog, list_tasks(blog, "blog_tidy", TaskState.RUNNING)[0], 3)
         await eventually(lambda: list_tasks(blog, "blog_tidy", TaskState.FAILED)[0].desired_state is TaskState.SHUTDOWN)
         assert await read_status(blog) == "degraded"
         assert "`swarmctl app restart blog --process tidy`" in (await run_command(blog, "why", "blog"))[1]
-        await blog.deploy(render_app("v2"))
+        await run_command(blog, "app", "restart", "blog", "--process", "tidy", "--stable=0s")
+        await eventually(lambda: list_tasks(blog, "blog_tidy", TaskState.RUNNING))
+        await report_exit(blog, list_tasks(blog, "blog_tidy", TaskState.RUNNING)[0], 0)
         assert await read_status(blog) == "running"
 
     run(test)
@@ -150,12 +152,22 @@ def test_detached_run_shows_exit_code_and_stops_with_printed_command(run: Any, c
         name, stop = output.split()[0], output.split("`")[-2]
         assert stop in (await run_command(blog, "why", name))[1]
         if code is None:
+            assert (await run_command(blog, *stop.split()[1:], "wbe=2"))[0]
             assert await run_command(blog, *stop.split()[1:]) == (0, f"stopping {name}\n")
             assert blog.images().keys() == {"web", "tidy"}
         else:
             await report_exit(blog, list_tasks(blog, name, TaskState.RUNNING)[0], code)
             shown = (await run_command(blog, "why", name))[1]
             assert (f"the command {result}" in shown, "service" in shown) == (True, False), shown
+
+    run(test)
+
+
+def test_detached_run_of_plain_stack_stops_with_printed_command(run: Any) -> None:
+    async def test(blog: Blog) -> None:
+        await blog.deploy(render(web={"image": "v1", "deploy": QUICK}))
+        output = (await run_command(blog, "run", "--detach", "--process=web", "blog", "--", "work"))[1]
+        assert await run_command(blog, *output.split("`")[-2].split()[1:]) == (0, f"stopping {output.split()[0]}\n")
 
     run(test)
 

@@ -34,7 +34,6 @@ from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.releases.core.rollout.events import SettingsTarget
 from tests.support.inputs.source_apps import write_files
-from tests.unit.applications.test_setup_planner import RETAINED
 
 WHEELS = Path(sys.prefix) / "django-wheels"
 ADDRESS = PublishedAddress(
@@ -242,8 +241,11 @@ def test_hook_replaces_empty_key_and_mysql(
     assert run_python(tmp_path, packages, f"python -c {script}", **OVERRIDES, DATABASE_URL="postgres://h/n") == expected
 
 
-def test_https_redirect_is_left_to_last_line_of_release(check: Check) -> None:
-    assert not check(f"{SAFE}SECURE_SSL_REDIRECT = True").warnings
+@pytest.mark.parametrize("problem", ["", "it requires HTTPS"])
+def test_https_redirect_is_reported_unless_last_line_of_release_has_it(problem: str) -> None:
+    settings = EffectiveSettings(kind="django", found=frozenset({"needs_https"}))
+    warnings = SettingsAdvice(SPEC, (replace(ADDRESS, problem=problem),), settings).build_report().warnings
+    assert ["app domain add" in each for each in warnings] == [True] * (not problem)
 
 
 def test_django_issue_hides_current_hosts_from_viewers(check: Check) -> None:
@@ -358,11 +360,6 @@ CREATE, MIGRATE = "db create shop_db --attach shop", "RELEASE_COMMAND='python ma
         (HOSTED, {"persistent_paths": ("db.sqlite3",)}, [MIGRATE]),
         (HOSTED, {"has_mounts": True}, [MIGRATE]),
         (HOSTED, {"has_files": True}, [MIGRATE]),
-        (
-            HOSTED,
-            {"has_files": True, "databases": (RETAINED,)},
-            ["db attach shop_db shop --env 'DB_HOST={host}'", "DYNO=true", MIGRATE],
-        ),
         (f"{SAFE}{SQLITE}os.getenv('DYNO')", {}, [MIGRATE]),
         (SAFE + POSTGRES % "HOST='localhost'", {"has_worked": True}, []),
         (SAFE + POSTGRES % "HOST='db.example.org'", {}, []),

@@ -161,7 +161,7 @@ def test_failure_has_cause_first_and_application_commands(
                 await blog.crash("web")
             await asyncio.sleep(1)
         notes = (await pushing).failures["blog_web"].__notes__
-        assert notes[0] == f"  exception: {ERROR}"
+        assert notes[0] == f"  last exception: {ERROR}"
         assert (str(notes).count("File "), "unknown" in str(notes)) == (1, False)
         assert output[-1].endswith("`swarmctl app rm blog`")
         with pytest.raises(NotFound) as missing:

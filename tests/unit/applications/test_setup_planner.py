@@ -129,13 +129,6 @@ def test_setup_never_replaces_sqlite_data_with_empty_database(state: dict[str, A
     assert not any(each.database for each in plan(ONLY_DATABASE, AppManifest(databases=(POSTGRES,)), **state).items)
 
 
-@pytest.mark.parametrize("needs", [ONLY_DATABASE, AppNeeds(databases=(POSTGRES,))])
-@pytest.mark.parametrize("has_worked", [False, True])
-def test_setup_attaches_database_that_was_restored_with_files(needs: AppNeeds, has_worked: bool) -> None:
-    items = plan(needs, databases=(RETAINED,), has_files=True, has_volumes=True, has_worked=has_worked).items
-    assert [each.remedy for each in items if each.database] == ["swarmctl db attach shop_db shop"] * (not has_worked)
-
-
 def test_setup_offers_database_when_volume_has_only_uploads() -> None:
     found = plan(ONLY_DATABASE, persistent_paths=("uploads",), has_volumes=True, has_worked=True)
     assert list_remedies(found) == ["swarmctl db create shop_db --attach shop"]

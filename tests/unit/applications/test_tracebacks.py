@@ -40,16 +40,7 @@ def test_other_indented_output_is_unchanged() -> None:
         ([*MIGRATION, HEADER, *LIBRARY, "gunicorn.errors.HaltServer: <HaltServer 'Worker failed to boot.' 3>"], ERROR),
         (["TypeError: a is not a function", "    at main (/app/index.js:1:1)"], "TypeError: a is not a function"),
         (["listening", "WARNING: slow"], ""),
-        ([*MIGRATION, "[7] [INFO] Worker exiting (pid: 7)", "[1] [INFO] Shutting down: Master"], ERROR),
-        ([*MIGRATION, "api_key", "  Field required", "[SQL: SELECT 1]", "(Background on this error at: ...)"], ERROR),
-        (["Error: no", "    at main (/app/index.js:1:1) {", "  code: 3", "}", "", "Node.js v26.0.0"], "Error: no"),
     ],
 )
 def test_exception_is_last_one_that_explains_failure(lines: list[str], expected: str) -> None:
-    assert find_exception(lines, True) == expected
-
-
-@pytest.mark.parametrize("later", [["using the defaults", "fatal error: no queue"], ["QUEUE must be set"]])
-def test_handled_exception_explains_error_response_but_not_exit(later: list[str]) -> None:
-    assert find_exception([*MIGRATION, *later], True) == ""
-    assert find_exception([*MIGRATION, *later], False) == ERROR
+    assert find_exception(lines) == expected

@@ -131,13 +131,13 @@ def start(*specs: ServiceSpec) -> MemorySwarm:
 
 
 def crash_each(
-    swarm: MemorySwarm, image: str, times: int, *, after_s: float = 8, error: str = "exit status 1", name: str = "web"
+    swarm: MemorySwarm, image: str, times: int, *, after_s: float = 8, error: str = "exit status 1"
 ) -> Callable[[], None]:
     """Return a function that ends the tasks of an image once they have run for a while, a number of times in each slot."""
     crashed: list[object] = []
 
     def crash() -> None:
-        for task in swarm.running(name):
+        for task in swarm.running():
             slot, ran_s = task.slot or task.node_id, swarm.now - task.status.applied_at
             if swarm.images([task]) == [image] and ran_s >= after_s and crashed.count(slot) < times:
                 crashed.append(slot)
@@ -283,13 +283,53 @@ def test_release_ends_in_time_and_succeeds_only_with_running_server(number: int)
         assert leader.status.state is ReleaseState.FAILED
 
 
-def test_application_with_crashing_worker_reports_no_success_of_its_processes() -> None:
-    swarm = start(web := a_service_spec(endpoint=PORT), a_service_spec("worker"))
-    specs = a_service_spec(endpoint=web.endpoint, image="v2"), a_service_spec("worker", image="bad")
-    leader = Leader(swarm, *specs, is_app=True, rolls_back=True)
-    leader.responses, leader.on_pause = {"v1": WORKS, "v2": WORKS}, crash_each(swarm, "bad", 3, name="worker")
-    assert leader.run() is ReleaseState.ROLLED_BACK
-    assert not [each for each in leader.notes if "live" in each or "again" in each]
+LIVE = "web is live: the new version receives its traffic"
+
+
+@pytest.mark.parametrize("order", [None, *UpdateOrder])
+def test_live_note_follows_last_old_task_and_precedes_end_of_crash_watch(order: UpdateOrder | None) -> None:
+    def record() -> None:
+        is_switched = swarm.images(swarm.running()) == ["v2"] * 3
+        times.setdefault((is_switched, LIVE in leader.notes), swarm.now)
+
+    settings = {"endpoint": PORT, "replicas": 3, "update": UpdateConfig(order=order or UpdateOrder.STOP_FIRST)}
+    swarm, times = start(a_service_spec(**settings)) if order else start(), {}
+    leader = Leader(swarm, a_service_spec(image="v2", **settings), is_app=True)
+    leader.responses, leader.on_pause = {"v1": WORKS, "v2": WORKS}, record
+    assert (leader.run(), leader.notes.count(LIVE)) == (ReleaseState.SUCCEEDED, 1)
+    assert (False, True) not in times
+    assert times[True, True] - times[True, False] < 1
+    assert swarm.now - times[True, True] > 13
+
+
+@pytest.mark.parametrize("response", [BROKEN, REFUSED, SILENT, WORKS])
+def test_live_note_is_omitted_when_task_or_published_port_does_not_work(response: HttpResult) -> None:
+    leader = Leader(start(a_service_spec(endpoint=PORT)), a_service_spec(endpoint=PORT, image="v2"), is_app=True)
+    leader.responses = {"v1": response, "v2": response}
+    if response is WORKS:
+        leader.findings = (Issue(about="web", state="", waits_for="port 80 on n2", port="80/tcp"),)
+    leader.run()
+    assert LIVE not in leader.notes
+
+
+def test_live_note_does_not_wait_for_update_of_another_service() -> None:
+    def create_specs(image: str) -> tuple[ServiceSpec, ServiceSpec]:
+        web = a_service_spec(endpoint=PORT, image=image, update=UpdateConfig(order=UpdateOrder.START_FIRST))
+        return web, a_service_spec("worker", image=image, replicas=2, update=UpdateConfig(delay_s=30))
+
+    swarm, times = start(*create_specs("v1")), {}
+    leader = Leader(swarm, *create_specs("v2"), is_app=True)
+    leader.responses = {"v1": WORKS, "v2": WORKS}
+    leader.on_pause = lambda: times.setdefault((*swarm.images(swarm.running()), LIVE in leader.notes), swarm.now)
+    assert leader.run() is ReleaseState.SUCCEEDED
+    assert times["v2", True] - times["v2", False] < 1
+
+
+def test_crashes_after_live_note_roll_back_release() -> None:
+    swarm = start(a_service_spec(endpoint=PORT))
+    leader = Leader(swarm, a_service_spec(endpoint=PORT, image="v2"), is_app=True, rolls_back=True)
+    leader.responses, leader.on_pause = {"v1": WORKS, "v2": WORKS}, crash_each(swarm, "v2", 3)
+    assert (leader.run(), leader.notes.count(LIVE)) == (ReleaseState.ROLLED_BACK, 1)
 
 
 def test_port_check_goes_to_newest_task() -> None:

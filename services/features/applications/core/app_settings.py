@@ -112,6 +112,7 @@ class SettingsAdvice:
     ) -> None:
         self._spec, self._settings, self._name = spec, settings, spec.annotations.name
         self._hosts, self._url = list_hosts(addresses), format_site_url(addresses)
+        self._has_reported_problem = any(each.problem for each in addresses)
         self._app = shlex.quote(get_spec_stack(spec)) if is_app_process(spec) else ""
         self._offered, self._deploy = scope.offered, scope.format_deploy_command(self._app)
         self._variables = parse_assignments(spec.task.container.env)
@@ -129,7 +130,7 @@ class SettingsAdvice:
             **join_remedies("; ", self._suggest_steps(shows_values=False) if dangers else ()).fields,
             hints=tuple(self.list_steps()) if dangers and not is_offered else (),
             ignores_database=self._settings.ignores_url,
-            warnings=tuple(self._list_database_warnings()),
+            warnings=(*self._list_database_warnings(), *self._list_https_warnings()),
         )
 
     def list_steps(self) -> Iterator[str]:
@@ -189,6 +190,11 @@ class SettingsAdvice:
     def _list_overridden(self) -> list[str]:
         known = (*OVERRIDABLE.values(), "DATABASES", "SECURE_SSL_REDIRECT")
         return [each for each in known if each in self._variables.get(OVERRIDE_VARIABLE, "")]
+
+    def _list_https_warnings(self) -> Iterator[str]:
+        """Report a redirect that the check of the ports hasn't seen, because its path is exempt or it is disabled."""
+        if "needs_https" in self._settings.found and self._app and not self._has_reported_problem:
+            yield f"{self._name} requires HTTPS; run `swarmctl app domain add HOST --app {self._app}`"
 
     def _format_value(self, change: str, old: str) -> str:
         if change == "key":

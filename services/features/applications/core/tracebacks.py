@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from itertools import groupby, pairwise
+from itertools import groupby
 from typing import Final
 
 _FRAME: Final = '  File "'
@@ -13,11 +13,6 @@ _PACKAGE_DIRECTORY: Final = re.compile(r'(?<=^  File ")/\S*/(?=site-packages/)')
 _NODE_ERROR: Final = re.compile(r"\w{0,100}Error(?: \[\w{1,60}\])?: ")
 _EXCEPTION: Final = re.compile(r"(?!gunicorn\.errors\.HaltServer)[A-Za-z_][\w.]{0,200}(?:: |$)")
 """Gunicorn's own exception only repeats that a worker has failed."""
-_AFTERMATH: Final = re.compile(
-    r"^(?:\s|$|[\]}()-]|\[(?:SQL|parameters)|LINE \d|DETAIL|HINT|CONTEXT|QUERY|Node\.js v|npm )"
-    r"|(?i:error|exception|traceback|fail|exit|shutting down|booting worker|died|SIGTERM)"
-)
-"""The lines that can follow a fatal exception: the rest of its message, and the reports of a process manager."""
 
 
 def shorten_tracebacks(lines: Sequence[str]) -> Iterator[str]:
@@ -32,16 +27,11 @@ def shorten_tracebacks(lines: Sequence[str]) -> Iterator[str]:
         yield from (_PACKAGE_DIRECTORY.sub(".../", line) for line in block)
 
 
-def find_exception(lines: Sequence[str], is_fatal: bool) -> str:
-    """Return the first line of the last exception of Python or Node.js, or an empty string.
-
-    With ``is_fatal``, an exception that ordinary output follows doesn't count, because the application handled it.
-    """
+def find_exception(lines: Sequence[str]) -> str:
+    """Return the first line of the last exception of Python or Node.js, or an empty string."""
     found, is_in_traceback = "", False
-    for line, following in pairwise((*lines, "")):
+    for line in lines:
         if _NODE_ERROR.match(line) or (is_in_traceback and _EXCEPTION.match(line)):
             found = line
-        elif is_fatal and not (_AFTERMATH.search(line) or following.startswith("  ")):
-            found = ""
         is_in_traceback = line.startswith(_FRAME) or (is_in_traceback and line.startswith("  "))
     return found

@@ -19,7 +19,6 @@ from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ReplicatedJob, is_job
 from swarmbus.kit.model.stacks import may_access_stack
-from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
@@ -107,16 +106,15 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
     follows = (await call_method(client, LIST_FOLLOWS, ListFollowsRequest())).follows
     volumes, names = await list_visible_volumes(client), {each.id: each.name for each in nodes}
     failing_ids = {issue.object_id for issue in issues if issue.severity == BAD and issue.kind == "service"}
-    failing = [
-        service for service in (await client.services.list() if failing_ids else ()) if service.id in failing_ids
-    ]
-    jobs = tuple({service.id: None for service in (*services, *failing) if is_job(service.spec)})
-    runs = sorted(await client.tasks.list(Filters(service_ids=jobs)) if jobs else (), key=lambda x: x.meta.created_at)
-    last_runs = {task.service_id: task for task in runs}
-    ended_runs = {task.service_id: task for task in runs if task.status.state.terminal}
+    candidates = await client.services.list() if failing_ids else ()
     failing_stacks = {
-        get_stack_name(service) for service in failing if _degrades_app(service, ended_runs.get(service.id))
+        get_stack_name(service)
+        for service in candidates
+        if service.id in failing_ids and not is_supporting_service(service.spec)
     }
+    scheduled = tuple(service.id for service in services if _get_schedule(service))
+    runs = await client.tasks.list(Filters(service_ids=scheduled)) if scheduled else ()
+    last_runs = {task.service_id: task for task in sorted(runs, key=lambda task: task.meta.created_at)}
     found = []
     for app, own in apps.items():
         history = histories[app]
@@ -157,17 +155,6 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
     return found
 
 
-def _degrades_app(failing: Service, ended_run: Task | None) -> bool:
-    """Return whether a service's issue counts. A job's doesn't while it waits, or after its version was replaced."""
-    if is_supporting_service(failing.spec):
-        return False
-    if not is_job(failing.spec):
-        return True
-    if ended_run is None or ended_run.spec_version != failing.spec_version:
-        return False
-    return ended_run.status.state in {TaskState.FAILED, TaskState.REJECTED}
-
-
 async def _fetch_operator_stacks(context: Context) -> dict[str, tuple[str, ...]] | None:
     if not await context.is_admin():
         return None
@@ -181,7 +168,6 @@ def _get_schedule(service: Service) -> str:
 
 
 def _summarize_process(app: str, service: Service, status: ServiceStatus | None, last_run: Task | None) -> AppProcess:
-    last_run = last_run if _get_schedule(service) else None
     return AppProcess(
         name=service.name.removeprefix(f"{app}_"),
         service=service.name,

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
+from swarmbus.features.databases.core.declarations import URL_PREFIXES
 from swarmbus.features.databases.core.history import get_backed_up_volume
 from swarmbus.features.databases.records import Database
 from swarmbus.features.databases.workflows import removal
@@ -48,7 +49,7 @@ from swarmbus.operations.admin_only import fetch_admin_only
 from swarmbus.operations.apps import fetch_app, fetch_apps, store_app_change, update_app
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
-from swarmbus.operations.stacks import list_stack_services
+from swarmbus.operations.stacks import list_stack_expiries, list_stack_services
 from swarmbus.operations.system_services import remove_service_if_exists
 from swarmbus.releases.workflows.deploying.retained_variables import wait_for_exits
 
@@ -163,7 +164,8 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
     for database in plan.databases:
         restore: tuple[str, ...] = ("db restore", database.name, "--as", database.name, "--app", app)
         key = VolumeKey(engine="", name=get_backed_up_volume(database))
-        yield f"database {database.name}: {_describe_backup(plan, key, restore, '--backup-secret', now)}"
+        backup = _describe_backup(plan, key, restore, "--backup-secret", now, _format_attaching(plan, database))
+        yield f"database {database.name}: {backup}"
     for key in plan.volumes:
         restore = ("volume restore", get_volume_reference_names(key)[1], "--as", key.name)
         yield f"files in {key.name}: {_describe_backup(plan, key, restore, '--secret', now)}"
@@ -171,7 +173,19 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
         yield f"not deleted, because they may not belong to {app} alone: {', '.join(plan.kept)}"
 
 
-def _describe_backup(plan: RemovalPlan, key: VolumeKey, restore: Sequence[str], secret_flag: str, now: float) -> str:
+def _format_attaching(plan: RemovalPlan, database: Database) -> Iterator[str]:
+    """Yield the commands that attach a restored database. A setup can't tell it from one that was never used."""
+    attachments = (*list_attachments(service.spec) for service in plan.services)
+    for prefix, attachment in {each.prefix: each for each in attachments if each.name == database.name}.items():
+        flags = [f"--env={name}={template}" for name, template in attachment.templates.items()]
+        if prefix != URL_PREFIXES[database.engine]:
+            flags += ("--as", prefix)
+        yield swarmctl("db attach", database.name, plan.app, *flags, backticks=False).text
+
+
+def _describe_backup(
+    plan: RemovalPlan, key: VolumeKey, restore: Sequence[str], secret_flag: str, now: float, later: Iterable[str] = ()
+) -> str:
     copies = [stored for stored in plan.policies if stored.policy.volume == key and latest_backup_time(stored.job)]
     if not copies:
         return "no backup was found, so this data is permanently lost"
@@ -180,7 +194,8 @@ def _describe_backup(plan: RemovalPlan, key: VolumeKey, restore: Sequence[str], 
     for variable, secret in newest.policy.secrets.items():
         source += (secret_flag, f"{variable}={secret}")
     age = format_time_ago(latest_backup_time(newest.job), now)
-    return f"last backed up {age}; to get that back, run {swarmctl(*restore, *source)}"
+    commands = (swarmctl(*restore, *source, backticks=False).text, *later)
+    return f"last backed up {age}; to get that back, run `{' && '.join(commands)}`"
 
 
 async def remove_data(context: Context, plan: RemovalPlan) -> None:
@@ -195,7 +210,7 @@ async def remove_data(context: Context, plan: RemovalPlan) -> None:
             await context.client.users.remove(user.name)
     for database in plan.databases:
         note(f"deleting database {database.name}")
-        if database.is_preview:
+        if database.is_preview and plan.app in await list_stack_expiries(context):
             await _wait_for_expiry(context, database)
         else:
             await _check_database(context, plan.app, database)

@@ -1,4 +1,4 @@
-"""Changes an application's settings or scale, or restarts it. Each is a release that needs no source, and runs no job.
+"""Changes an application's settings or scale, or restarts it. Each is a release without source or migrations.
 
 Processes that fail are recorded in ``deployment.failures``.
 """
@@ -96,6 +96,8 @@ async def restart_app(deployment: Deployment, app: str, processes: Sequence[str]
         raise FailedPrecondition(f"cannot restart {', '.join(processes) or app}: it has no replicas")
     specs = [with_forced_update(each.spec) for each in running]
     await _release_specs(deployment, app, " ".join(("app restart", *processes)), running, specs)
+    for job in (each for each in running if is_job(each.spec) and not deployment.failures):
+        deployment.context.output.print_to_stderr(f"started {job.name}: for its result, see `swarmctl logs {job.name}`")
 
 
 async def _release_specs(
@@ -118,5 +120,6 @@ async def _select_processes(
             f"application {app!r} is not deployed, or has only jobs", hint="`swarmctl app ls` lists the applications"
         )
     if unknown := [name for name in types if name not in known]:
-        raise NotFound(f"{app} has no long-running process {unknown[0]!r}; available processes: {', '.join(known)}")
+        noun = "long-running or scheduled" if with_jobs else "long-running"
+        raise NotFound(f"{app} has no {noun} process {unknown[0]!r}; available processes: {', '.join(known)}")
     return [known[name] for name in types or known]

@@ -239,7 +239,8 @@ class ReleaseMachine:
         diagnosed = frozenset(
             each.name
             for each in services
-            if isinstance(each.state, Starting | Verifying) and each.state.wants_diagnosis
+            if isinstance(each.state, Starting | Verifying)
+            and (each.state.wants_diagnosis or each.name in self.stack.switches.pending)
         )
         has_nodes = any(each.is_open and (each.task_checks or not each.is_converging) for each in services)
         last = self._snapshot

@@ -29,6 +29,7 @@ from swarmbus.kit.model.releases.remedies import suggest_other_check
 from swarmbus.kit.model.releases.verify_settings import get_verify_settings
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL
+from swarmbus.kit.model.workloads.completion import has_health_check
 from swarmbus.releases.core.rollout import limits
 from swarmbus.releases.core.rollout.events import Action, Note, Probe
 from swarmbus.releases.core.rollout.failures import PortFailure
@@ -91,6 +92,14 @@ class PortChecks:
         self.domains = service.spec.annotations.labels.get(DOMAINS_LABEL, "").split()
         """The hosts from ``app domain add``, which users can add before their DNS records and variables."""
         self.lacks_certificate = False
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether every checked port works. If none is checked, only a health check shows that a task listens."""
+        results = [port.result for port in self._ports]
+        if not results:
+            return has_health_check(self._service.spec)
+        return all(x is not None and x.is_conclusive and not x.problem for x in results)
 
     def record(self, now: float, probe: Probe, result: HttpResult | None) -> None:
         """Record the end of a probe. The result is None if it shows nothing about the version."""

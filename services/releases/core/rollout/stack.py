@@ -61,6 +61,7 @@ from swarmbus.releases.core.rollout.service_states import (
     Verifying,
 )
 from swarmbus.releases.core.rollout.task_checks import TaskChecks
+from swarmbus.releases.core.rollout.traffic import TrafficSwitches
 
 
 class StackProgress:
@@ -80,6 +81,7 @@ class StackProgress:
         """The backing services that a release job no longer waits for."""
         self._announced: set[str] = set()
         self.services = {step.name: ServiceRelease(step, plan, out, has_allowed_hosts) for step in plan.all_steps}
+        self.switches = TrafficSwitches()
         self.superseded = frozenset[str]()
         self.errors: dict[str, SwarmError] = {}
         """The error of each service that failed, in the order in which they were detected."""
@@ -286,6 +288,9 @@ class StackProgress:
         self._judge_each(now, snapshot, [each for each in observed if not each.is_new], can_probe=is_decided)
         self._display.add(each for each in observed if isinstance(each.state, Converging))
         self._display.show(now)
+        if self._plan.is_app and not (self._plan.quiet or self.failures):
+            live = [each.name for each in observed if self.switches.has_become_live(now, snapshot, each)]
+            self._out += (Note(f"{name} is live: the new version receives its traffic") for name in live)
         self._announce_watch()
 
     def _judge_each(

@@ -54,6 +54,8 @@ class TaskChecks:
     def __init__(self, hold: TrafficHold | None) -> None:
         self.is_held = hold is not None
         self.passed = set(() if hold is None else hold.passed)
+        self.serving: set[TaskId] = set()
+        """The tasks whose ports all work. A task also passes if it is no worse than the previous version."""
         self.ports: dict[TaskId, PortChecks] = {}
         """The checks of the running tasks that haven't passed."""
         self.checked_at = 0.0
@@ -79,6 +81,8 @@ class TaskChecks:
             if (failure := ports.find_failure(can_retry=True)) is None:
                 if ports.is_finished(started_at):
                     self.passed.add(task_id)
+                    if ports.is_serving:
+                        self.serving.add(task_id)
                     del self.ports[task_id]
             elif failure.result.rejected_host:
                 return failure

@@ -86,8 +86,9 @@ async def _describe_task_failure(
     error = StartupFailed(
         f"{name}: {outcome}: {reason}" + (f" ({failure.crashes} attempts)" if failure.crashes > 1 else "")
     )
-    count = JOB_LINES if progress.job else LINES
-    _add_log_lines(error, _get_released_spec(service, plan), lines, plan.hint_scope, count, has_exited=True)
+    _add_log_lines(
+        error, _get_released_spec(service, plan), lines, plan.hint_scope, JOB_LINES if progress.job else LINES
+    )
     for hint in _list_task_hints(service, task, plan):
         error.add_note(f"  hint: {hint}")
     if is_rolled_back and progress.desired:
@@ -164,7 +165,7 @@ async def describe_exit(context: Context, service: Service, task: Task) -> Start
     """Return the error for a task that has exited, although its service is meant to keep running."""
     lines = await _fetch_log_lines(context, task.id)
     error = StartupFailed(f"{service.name}: failed: {await _describe_task_exit(context, service.name, task, lines)}")
-    _add_log_lines(error, service.spec, lines, HintScope(), has_exited=True)
+    _add_log_lines(error, service.spec, lines, HintScope())
     error.add_note(f"  hint: {_suggest_next_step(service, task)}")
     return error
 
@@ -214,18 +215,12 @@ async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
 
 
 def _add_log_lines(
-    error: StartupFailed,
-    spec: ServiceSpec,
-    lines: Sequence[str],
-    scope: HintScope,
-    count: int = LINES,
-    *,
-    has_exited: bool = False,
+    error: StartupFailed, spec: ServiceSpec, lines: Sequence[str], scope: HintScope, count: int = LINES
 ) -> None:
     """Add the last ``count`` lines, and an application's exception and hints from all of them."""
     checks = load_server_checks()
-    if is_app_process(spec) and (cause := checks.find_exception(lines, has_exited)):
-        error.add_note(f"  exception: {cause}")
+    if is_app_process(spec) and (cause := checks.find_exception(lines)):
+        error.add_note(f"  last exception: {cause}")
     for line in list(checks.shorten_tracebacks(lines))[-count:]:
         error.add_note(f"    {line}")
     if is_app_process(spec):

@@ -45,7 +45,7 @@ class ServerChecks(FrozenStruct):
     is_log_noise: Callable[[str], bool] = lambda line: False
     """Returns whether a line of a stack trace would only displace the error message."""
     shorten_tracebacks: Callable[[Sequence[str]], Iterable[str]] = tuple
-    find_exception: Callable[[Sequence[str], bool], str] = lambda lines, is_fatal: ""
+    find_exception: Callable[[Sequence[str]], str] = lambda lines: ""
     list_log_hints: Callable[[ServiceSpec, Sequence[str], HintScope], Iterable[str]] = lambda spec, lines, scope: ()
     """Returns the hints for the last output of a service that is built from source."""
 

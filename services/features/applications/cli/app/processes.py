@@ -15,7 +15,7 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.cli.stack.deploy_command import create_deployment
 from swarmbus.cli.stack.stack import add_deploy_wait_flags
-from swarmbus.features.applications.cli.app_argument import add_app_argument, resolve_app
+from swarmbus.features.applications.cli.app_argument import add_app_argument, get_named_app, resolve_app
 from swarmbus.features.applications.workflows.settings import restart_app, scale_app
 from swarmbus.kit.model.workloads.one_off_tasks import is_detached
 from swarmbus.operations.scaling import parse_service_size
@@ -46,15 +46,15 @@ async def _scale(context: Context, flags: argparse.Namespace) -> CommandExitCode
         if name in sizes:
             raise UsageError(f"process {name!r} is specified twice", "remove one of them")
         sizes[name] = parse_service_size(size, name)
-    app = await resolve_app(context, flags)
-    for service in await list_stack_services(context, app, with_one_off=True):
-        name = service.name.removeprefix(f"{app}_")
-        if is_detached(service.spec) and name in sizes and sizes[name].replicas == 0:
-            await context.client.services.remove(service.id)
-            context.output.print_to_stderr(f"stopping {service.name}")
-            del sizes[name]
-    if not sizes:
+    app = get_named_app(flags) or await resolve_app(context, flags)
+    services = await list_stack_services(context, app, with_one_off=True)
+    runs = {service.name.removeprefix(f"{app}_"): service for service in services if is_detached(service.spec)}
+    if all(name in runs and size.replicas == 0 for name, size in sizes.items()):
+        for name in sizes:
+            await context.client.services.remove(runs[name].id)
+            context.output.print_to_stderr(f"stopping {runs[name].name}")
         return CommandExitCode.OK
+    await resolve_app(context, flags)
     deployment = create_deployment(context, flags, DeployOptions(name=app), is_app=True)
     if not await scale_app(deployment, app, sizes):
         context.output.print_to_stderr(f"{app} already has this scale")
@@ -67,7 +67,9 @@ async def _scale(context: Context, flags: argparse.Namespace) -> CommandExitCode
     "restart an application with a rolling update",
     partial(add_app_argument, positional=True),
     repeatable_flag(
-        "--process", metavar="TYPE", help="restart only this process type, such as web, or run this scheduled job now"
+        "--process",
+        metavar="TYPE",
+        help="restart only this process type, such as web, or start this scheduled job now, in place of a run in progress",
     ),
     partial(add_deploy_wait_flags, is_app=True),
 )

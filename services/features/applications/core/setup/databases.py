@@ -206,8 +206,6 @@ def _is_provided(need: DatabaseNeed, state: AppState, *, is_primary: bool, is_de
 
 def _describe_sqlite_data(sqlite_files: Sequence[str], state: AppState, *, is_new: bool) -> str:
     """Return the SQLite data that a new database would hide, or an empty string if there is none."""
-    if state.has_restored_database:
-        return ""
     if state.has_files:
         return "the SQLite file in its directory" if sqlite_files else "the files in its directory"
     if is_new and not state.has_volumes:

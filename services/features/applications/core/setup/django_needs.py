@@ -38,7 +38,7 @@ def may_switch_database(state: AppState) -> bool:
     """Return whether a setup can create a database, and the application has no place for data that it would hide."""
     has_storage = state.has_volumes or state.has_mounts or state.persistent_paths
     has_data = state.has_worked or state.has_files
-    return state.can_create_databases and (state.has_restored_database or not (has_storage or has_data))
+    return state.can_create_databases and not (has_storage or has_data)
 
 
 def observe_needs(load: Load, declared: AppNeeds, *, has_worked: bool, may_switch: bool = False) -> AppNeeds | None:

@@ -55,12 +55,6 @@ class AppState(NamedTuple):
         """Whether it has volumes, and this deployment mounts none, as after ``stack rm``."""
         return self.has_volumes and not (self.persistent_paths or self.has_mounts)
 
-    @property
-    def has_restored_database(self) -> bool:
-        """Whether its own PostgreSQL predates its first release. Files from that time then aren't SQLite data."""
-        own = (each for each in self.databases if each.is_own and each.kind is DatabaseKind.POSTGRES)
-        return not self.has_worked and any(own)
-
 
 class SetupItem(NamedTuple):
     """One thing that an application lacks."""
