@@ -184,6 +184,12 @@ def test_first_guide_recovers_pushed_application_on_new_server(reader: Reader) -
     assert titles == ["BUY OAT MILK", "BUY BREAD", "BUY TEA"]
     assert '"isolation": "confined"' in reader.run("swarmctl service inspect --json shop_web")
 
+    removed = reader.run(f"{VISIT} -d 'Buy jam' && swarmctl app rm --confirm shop 2>&1")
+    for command in re.findall("to get that back, run `(.*)`", removed):
+        reader.run(command)
+    reader.run("git push -o setup -o stable=0s swarmbus main")
+    assert "BUY JAM" in reader.run("swarmctl db connect shop_db -c 'select upper(title) from todos'"), removed
+
 
 @pytest.mark.skipif(shutil.which("jq") is None, reason="jq is not installed")
 def test_heroku_guide_moves_variables_database_domain_and_job(reader: Reader) -> None:

@@ -131,7 +131,7 @@ def test_restore_of_database_attaches_it_as_before(cluster: Cluster) -> None:
     key = VolumeKey(engine="", name=SHOP.instance.archive_volume)
     back_up(cluster, key)
     attach = "db attach shop_db shop '--env=DB_HOST={host}' --as MAIN"
-    assert f"--app shop --from s3://host/bucket && swarmctl {attach}`" in remove(cluster)
+    assert f"--app shop --instance {key.name} --from s3://host/bucket && swarmctl {attach}`" in remove(cluster)
 
 
 def back_up(cluster: Cluster, key: VolumeKey) -> Service:
@@ -142,9 +142,11 @@ def back_up(cluster: Cluster, key: VolumeKey) -> Service:
     return job
 
 
-def test_backup_is_named_and_its_job_is_removed(cluster: Cluster) -> None:
+def test_backup_is_named_and_runs_once_more_before_its_job_is_removed(cluster: Cluster) -> None:
     job = back_up(cluster, VolumeKey(engine="", name="shop_files"))
-    assert "`swarmctl volume restore node/shop_files --as shop_files --from s3://host/bucket`" in remove(cluster)
+    printed = remove(cluster)
+    assert "`swarmctl volume restore node/shop_files --as shop_files --from s3://host/bucket`" in printed
+    assert printed.index("backed up shop_files to") < printed.index("deleting the files in shop_files")
     assert job.id not in cluster.state.services
 
 

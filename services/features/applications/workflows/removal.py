@@ -10,22 +10,26 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import asyncio
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from swarmbus.features.applications.workflows.app_lookup import fetch_app_processes
 from swarmbus.features.databases.core.declarations import URL_PREFIXES
+from swarmbus.features.databases.core.definitions import has_archiver
 from swarmbus.features.databases.core.history import get_backed_up_volume
 from swarmbus.features.databases.records import Database
-from swarmbus.features.databases.workflows import removal
+from swarmbus.features.databases.workflows import remote_backup, removal
 from swarmbus.features.databases.workflows.attached import list_attached
 from swarmbus.features.databases.workflows.lifecycle import POLL_S, list_databases
 from swarmbus.features.databases.workflows.operations import check_idle
+from swarmbus.features.databases.workflows.restore_sources import wait_until_archived
 from swarmbus.features.volume_backups.core.status import latest_backup_time
 from swarmbus.features.volume_backups.policies import StoredPolicy
 from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION
-from swarmbus.features.volume_backups.workflows.policies import fetch_policies, find_policy
+from swarmbus.features.volume_backups.workflows.backup import fail_at_first_attempt, wait_for_run
+from swarmbus.features.volume_backups.workflows.policies import fetch_policies, find_policy, start_run
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
 from swarmbus.kit.model.apps.app import App, AppChange
 from swarmbus.kit.model.attachments import list_attachments
@@ -50,10 +54,12 @@ from swarmbus.operations.apps import fetch_app, fetch_apps, store_app_change, up
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.stacks import list_stack_expiries, list_stack_services
+from swarmbus.operations.stored.kinds import report_warning
 from swarmbus.operations.system_services import remove_service_if_exists
 from swarmbus.releases.workflows.deploying.retained_variables import wait_for_exits
 
 EXPIRY_WAIT_S: Final = 120.0
+LAST_BACKUP_S: Final = 600.0
 
 
 class RemovalPlan(NamedTuple):
@@ -162,13 +168,16 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
     if plan.record.variables:
         yield f"variables: to keep a copy, first save the output of {swarmctl('env ls --app', app)}"
     for database in plan.databases:
-        restore: tuple[str, ...] = ("db restore", database.name, "--as", database.name, "--app", app)
         key = VolumeKey(engine="", name=get_backed_up_volume(database))
+        restore: tuple[str, ...] = ("db restore", database.name, "--as", database.name, "--app", app)
+        restore += ("--instance", key.name)  # Earlier databases can have had the name.
         backup = _describe_backup(plan, key, restore, "--backup-secret", now, _format_attaching(plan, database))
         yield f"database {database.name}: {backup}"
     for key in plan.volumes:
         restore = ("volume restore", get_volume_reference_names(key)[1], "--as", key.name)
         yield f"files in {key.name}: {_describe_backup(plan, key, restore, '--secret', now)}"
+    if plan.databases or plan.volumes:
+        yield f"to get {app} back, restore its data and variables first, and then push with `-o setup`"
     if plan.kept:
         yield f"not deleted, because they may not belong to {app} alone: {', '.join(plan.kept)}"
 
@@ -203,6 +212,8 @@ async def remove_data(context: Context, plan: RemovalPlan) -> None:
     note = context.output.print_to_stderr
     if not await wait_for_exits(context, plan.services):
         raise FailedPrecondition(f"a process of {plan.app} has not stopped, and its data remains: try again")
+    if await context.is_admin():
+        await _back_up_last_writes(context, plan)
     for user in await _list_teammates(context, plan.app):
         if others := [stack for stack in user.stacks if stack != plan.app]:
             await context.client.users.update(user.name, stacks=others)
@@ -225,6 +236,32 @@ async def remove_data(context: Context, plan: RemovalPlan) -> None:
     await _remove_certificates(context, (*get_acme_hosts_by_secret(x.spec) for x in plan.services))
     if (await fetch_app(context.client, plan.app)).entries:
         await update_app(context.client, plan.app, lambda old: AppChange(remove=tuple(old.entries.values())))
+
+
+async def _back_up_last_writes(context: Context, plan: RemovalPlan) -> None:
+    """Run the backups once more. If one fails, the user has already accepted the age of the previous one."""
+
+    async def back_up_database(database: Database) -> None:
+        if has_archiver(database) and any(await remote_backup.find_jobs(context, database)):
+            await wait_until_archived(context, database)
+        await remote_backup.back_up_everywhere(context, database)
+
+    async def back_up_files(stored: StoredPolicy) -> None:
+        await wait_for_run(context, await start_run(context, stored.job), fail_at_first_attempt)
+        context.output.print_to_stderr(f"backed up {stored.policy.volume.name} to {stored.policy.to}")
+
+    async def warn_on_failure(name: str, backup: Awaitable[None]) -> None:
+        try:
+            async with asyncio.timeout(LAST_BACKUP_S):
+                await backup
+        except (FailedPrecondition, NotFound, TimeoutError) as error:
+            report_warning(context, f"the last writes to {name} have no backup: {str(error) or 'it took too long'}")
+
+    for database in plan.databases:
+        await warn_on_failure(database.name, back_up_database(database))
+    for stored in plan.policies:
+        if stored.policy.volume in plan.volumes:
+            await warn_on_failure(stored.policy.volume.name, back_up_files(stored))
 
 
 async def _wait_for_expiry(context: Context, database: Database) -> None:

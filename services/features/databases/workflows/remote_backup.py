@@ -40,7 +40,7 @@ from swarmbus.features.volume_backups.spec import destinations
 from swarmbus.features.volume_backups.spec.options import BackupOptions, parse_restic_variable_name
 from swarmbus.features.volume_backups.system_tasks import get_backup
 from swarmbus.features.volume_backups.workflows import policies, repositories
-from swarmbus.features.volume_backups.workflows.backup import wait_for_run
+from swarmbus.features.volume_backups.workflows.backup import fail_at_first_attempt, wait_for_run
 from swarmbus.features.volume_backups.workflows.repositories import open_reader
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, SwarmError
 from swarmbus.kit.messages.control import Filters
@@ -48,7 +48,6 @@ from swarmbus.kit.model.liveness import is_node_ready
 from swarmbus.kit.model.objects import Node, Service, format_node_name
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.states import Availability, NodeState, TaskState
-from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.status.remedy import swarmctl
 from swarmbus.kit.runtime.polling import Poll
 from swarmbus.operations.context import Context, fetch_cluster_time
@@ -245,13 +244,6 @@ async def _run_job(context: Context, database: Database, job: Service) -> None:
         raise FailedPrecondition(f"cannot back up {database.name}: {outage}")
     await wait_for_backup(context, database)
     job = await policies.start_run(context, job)
-    name = job.name
-
-    def fail_at_first_attempt(progress: Progress) -> None:
-        for slot in progress.slots:
-            if slot.reason and slot.state in {TaskState.FAILED, TaskState.REJECTED}:
-                raise FailedPrecondition(f"{name} failed: {slot.reason}")
-
     status = (await wait_for_run(context, job, fail_at_first_attempt)).status
     if not status.saved:
         raise FailedPrecondition(f"cannot copy the archive of {database.name}: it has no complete base backup yet")

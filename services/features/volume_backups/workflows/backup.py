@@ -187,6 +187,13 @@ async def _find_policy_to_run(context: Context, key: VolumeKey, options: BackupO
     return cluster if own is None or (problem is not None and problem.backup_state == BACKUP_LOST) else own
 
 
+def fail_at_first_attempt(progress: Progress) -> None:
+    """A callback for ``wait_for_run``, which otherwise waits for a job's retries."""
+    for slot in progress.slots:
+        if slot.reason and slot.state in {TaskState.FAILED, TaskState.REJECTED}:
+            raise FailedPrecondition(f"{progress.name} failed: {slot.reason}")
+
+
 async def wait_for_run(
     context: Context, service: Service, on_progress: Callable[[Progress], None] | None = None
 ) -> Task:
