@@ -25,6 +25,7 @@ export async function request(method, path, body, token) {
   const response = await fetch(path, { method, headers: { ...headers(token), ...type }, ...payload }).catch(() => {
     throw new Error(site.is_local ? STOPPED : "The node is not responding. Try again in a moment.");
   });
+  if (method !== "GET") dispatchEvent(new Event("changed"));
   if (!response.ok) throw await readError(response);
   const text = await response.text();
   return text ? JSON.parse(text) : null;

@@ -9,6 +9,8 @@ import { data, jobs, nodes, secretsPage } from "./views.js";
 import { followLink, isLink, promptForCredential, signInPage, signOut } from "./sign_in.js";
 import * as api from "./api.js";
 import { extendTable, renderExtensions } from "./extensions.js";
+import { discardAllDrafts } from "./drafts.js";
+import { evictUnused, refresh } from "./query_cache.js";
 
 const PAGES = extendTable("page", {
   "": { icon: "now", label: "Overview", render: overview },
@@ -57,7 +59,8 @@ function renderNav(page) {
   );
 }
 
-function renderTitle({ verdict }) {
+function renderTitle(current) {
+  const verdict = byId("connection-error").hidden ? current.verdict : { standing: "warn", text: "Disconnected" };
   document.title = `${{ bad: "✗ ", warn: "! " }[verdict.standing] ?? ""}${verdict.text} – swarmbus`;
   if (byId("health-status").textContent !== verdict.text) byId("health-status").textContent = verdict.text;
 }
@@ -86,6 +89,7 @@ function render() {
   else panel.close();
   document.body.classList.toggle("beside", isDetail);
   if (focusedId && document.activeElement === document.body) byId(focusedId)?.focus({ preventScroll: true });
+  evictUnused();
 }
 
 // -- Pointer and keyboard input
@@ -141,7 +145,7 @@ function renderUserMenu() {
     { class: "menu", id: "mine", popover: "auto" },
     el("label", { class: "check" }, slash, "Use / to focus the filter"),
     renderExtensions("userMenu", () => list.hidePopover()),
-    api.isSignedIn() && button("Sign out", () => signOut().then(reloadAll)),
+    api.isSignedIn() && button("Sign out", () => signOut().then(discardAllDrafts).then(reloadAll)),
   );
   const opener = { type: "button", class: "plain", popovertarget: "mine", id: "who-am-i" };
   const userButton = me.role
@@ -167,6 +171,7 @@ function showConnectionError(text) {
   const banner = byId("connection-error");
   banner.textContent = text && state ? `${text} Showing the last known state.` : text;
   banner.hidden = !text;
+  if (text && state) renderTitle(state);
   if (text && !state) byId("place").replaceChildren();
 }
 
@@ -207,7 +212,7 @@ async function listen() {
         lastEventAt = performance.now();
         showConnectionError("");
         state = { ...state, ...part };
-        render();
+        refresh();
       }
       if (signal.aborted) continue;
       showConnectionError(await describeLostStream());

@@ -1,6 +1,7 @@
 // Toast notifications and confirmation dialogs.
 
 import { button, byId, el } from "./dom.js";
+import { requestRender } from "./lists.js";
 
 const TOAST_MS = 6000;
 let timer = 0;
@@ -48,13 +49,14 @@ export function confirm(question, effect, verb, action, successText) {
   dialog.showModal();
 }
 
-// Returns a submit handler that sends the form's values, resets the form on success, and then calls `refresh`.
-export const submitHandler = (refresh, work) => async (event) => {
+// Returns a submit handler that passes the form's values and the form to `work`, and resets the form if that succeeds.
+// A second click during the request is ignored, because it would report a failure after the success.
+export const submitHandler = (work, successText) => async (event) => {
   event.preventDefault();
   const form = event.target;
-  await runAction(async () => {
-    await work(Object.fromEntries(new FormData(form)));
-    form.reset();
-  });
-  refresh();
+  if (form.isBusy) return;
+  form.isBusy = true;
+  if (await runAction(() => work(Object.fromEntries(new FormData(form)), form), successText)) form.reset();
+  form.isBusy = false;
+  requestRender();
 };

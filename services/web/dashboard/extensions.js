@@ -20,7 +20,7 @@ const extensions = {
   userMenu: [], // (closeMenu)
   userActions: [], // (user), for a user whose credential is valid
   accountActions: [], // ()
-  userSections: [], // (now, revision, user name or nothing for all users)
+  userSections: [], // (now, user name or nothing for all users)
 };
 
 export function extend(additions) {

@@ -2,7 +2,8 @@
 // update; logs and terminals are built once.
 
 import { byId, icon, el, statusIcon, patch } from "./dom.js";
-import { config, secret, volume } from "./storage.js";
+import { config, secret } from "./payloads.js";
+import { volume } from "./storage.js";
 import { clearCache } from "./query_cache.js";
 import { address } from "./lists.js";
 import { node, stack, task } from "./detail_views.js";

@@ -1,22 +1,45 @@
-// Caches data that isn't part of the dashboard state. An entry is fetched on first use and again when its version
-// changes. The previous value is returned until the response arrives.
+// Reads the data that isn't part of the state stream. A page calls a query each time it renders, and gets the last
+// response, or undefined before the first one. A failure is `{ loadError }`. No page needs a timer of its own.
 
+import { request } from "./api.js";
 import { requestRender } from "./lists.js";
 
 const cache = new Map();
+let round = 0;
 
+// Reads again when `version` changes. It sends one request at a time, so a slow server still gets to respond.
 export function cachedQuery(key, version, read) {
-  const cached = cache.get(key);
-  if (cached?.mark !== version) {
-    cache.set(key, { mark: version, value: cached?.value });
-    const store = (value) => {
-      if (cache.get(key)?.mark !== version) return; // a newer request superseded this one
-      cache.set(key, { mark: version, value });
-      requestRender();
-    };
-    read().then(store, (error) => store({ loadError: error.message }));
+  if (!cache.has(key)) cache.set(key, {});
+  const entry = cache.get(key);
+  entry.isUsed = true;
+  if (!entry.isLoading && entry.version !== version) {
+    Object.assign(entry, { version, isLoading: true });
+    read()
+      .catch((error) => ({ loadError: error.message }))
+      .then((value) => {
+        Object.assign(entry, { value, isLoading: false });
+        requestRender();
+      });
   }
-  return cache.get(key).value;
+  return entry.value;
+}
+
+// Reads again after each event of the state stream, which has one every five seconds, and after each change request.
+export const liveQuery = (path, read = () => request("GET", path)) => cachedQuery(path, round, read);
+
+export function refresh() {
+  if (!document.hidden) round += 1;
+  requestRender();
+}
+addEventListener("changed", refresh);
+addEventListener("visibilitychange", refresh);
+
+// Discards the responses that the last rendering didn't use, so that a page never opens with an old one.
+export function evictUnused() {
+  for (const [key, entry] of cache) {
+    if (entry.isUsed) entry.isUsed = false;
+    else cache.delete(key);
+  }
 }
 
 export const clearCache = () => cache.clear();

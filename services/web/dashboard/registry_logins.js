@@ -1,24 +1,13 @@
 // The registry logins on the Secrets page. Operators manage those of stacks, and admins also those of the cluster.
 
 import { button, el, field } from "./dom.js";
-import { cachedQuery } from "./query_cache.js";
-import { filterTerms, group, matchesAll, requestRender } from "./lists.js";
+import { liveQuery } from "./query_cache.js";
+import { filterTerms, group, matchesAll } from "./lists.js";
 import { confirm, toast } from "./dialogs.js";
 import { formDialog, messageLines } from "./form_dialog.js";
 import { hasRole, request } from "./api.js";
 
 const PATH = "/ui/registry-logins";
-const REFRESH_S = 10;
-let revision = 0; // incremented after each change, to invalidate the query cache
-
-async function send(path, body) {
-  try {
-    return await request("POST", path, body);
-  } finally {
-    revision += 1;
-    requestRender();
-  }
-}
 
 const identify = ({ registry, stack, updated_at }) => ({ registry, stack, updated_at });
 const describeOwner = (stack) => (stack ? `stack ${stack}` : "all stacks");
@@ -47,7 +36,7 @@ function edit(old) {
   const heading = old ? `Replace the login to ${old.registry} for ${describeOwner(old.stack)}` : "Add a registry login";
   formDialog(heading, content, "Check and save", async (values) => {
     const body = { ...values, ...(old && identify(old)), force: Boolean(values.force) };
-    reportStored(body.registry, await send(PATH, body));
+    reportStored(body.registry, await request("POST", PATH, body));
   });
 }
 
@@ -60,7 +49,7 @@ function confirmRemoval(login) {
           "Without another login, nodes can't pull their private images."
       : "No service pulls from this registry with this login.",
     "Remove",
-    () => send(`${PATH}/remove`, identify(login)),
+    () => request("POST", `${PATH}/remove`, identify(login)),
     `Removed the login to ${registry}`,
   );
 }
@@ -84,9 +73,9 @@ function loginRow(login) {
   );
 }
 
-export function registryLogins(now) {
+export function registryLogins() {
   if (!hasRole("viewer")) return "";
-  const logins = cachedQuery("registry logins", `${revision} ${Math.floor(now / REFRESH_S)}`, () => request("GET", PATH));
+  const logins = liveQuery(PATH);
   if (!logins) return "";
   const terms = filterTerms(),
     add = hasRole("operator") && button("New", () => edit(), { class: "plain", "aria-label": "New registry login" });

@@ -1,8 +1,8 @@
 // The Users page, and the page of the user's own account.
 
 import { button, field, el, withInlineCode } from "./dom.js";
-import { cachedQuery } from "./query_cache.js";
-import { copyBox, requestRender, group, menu, title } from "./lists.js";
+import { liveQuery } from "./query_cache.js";
+import { copyBox, group, menu, title } from "./lists.js";
 import { confirm, submitHandler } from "./dialogs.js";
 import { request, hasRole, me } from "./api.js";
 import { ago, day, formatDuration } from "./format.js";
@@ -19,13 +19,11 @@ const LIFETIMES = [
   ["1 year", 365],
 ];
 const SOON_S = 7 * 86400;
-let revision = 0; // incremented after each change, to invalidate the query cache
-let newCredential = null; // the most recent credential, shown until the user leaves the dashboard
+let newCredential = null; // the most recent credential, shown until the user leaves the page
+addEventListener("hashchange", () => {
+  newCredential = null;
+});
 
-const refresh = () => {
-  revision += 1;
-  requestRender();
-};
 const option = (value, text, selected) => el("option", { value, selected }, text);
 const stackScope = (stacks) => (stacks.length ? ` in ${stacks.join(", ")}` : "");
 
@@ -60,7 +58,7 @@ const lifetimeField = () =>
 // Shows a confirmation with fields, and passes their values to `work`.
 function confirmWithFields(question, effect, fields, verb, work, successText) {
   const form = el("form", { onsubmit: (event) => event.preventDefault() }, fields);
-  const action = () => work(Object.fromEntries(new FormData(form))).finally(refresh);
+  const action = () => work(Object.fromEntries(new FormData(form)));
   confirm(question, [el("p", {}, effect), form], verb, action, successText);
 }
 
@@ -99,10 +97,7 @@ function userRow(user, now) {
       `Revoke access for ${user.name}?`,
       "Access is revoked immediately on all managers.",
       "Revoke",
-      async () => {
-        await request("DELETE", userPath(user));
-        refresh();
-      },
+      () => request("DELETE", userPath(user)),
       `Revoked access for ${user.name}`,
     );
   const isExpired = user.until <= now,
@@ -127,7 +122,7 @@ function userRow(user, now) {
   );
 }
 
-const createUser = submitHandler(refresh, async ({ name, role, days, stacks }) => {
+const createUser = submitHandler(async ({ name, role, days, stacks }) => {
   const body = { name, role, days: Number(days), stacks: splitStacks(stacks) };
   newCredential = { name, ...(await request("POST", "/ui/people", body)) };
 });
@@ -154,13 +149,17 @@ const credentialDetails = ({ name, token, credential }) => [
   copyBox(credential),
 ];
 
-const credentialBox = () =>
-  newCredential &&
+const credentialBox = (users) =>
+  users.some((user) => user.name === newCredential?.name) &&
   el(
     "section",
     { class: "reasons" },
     el("h3", {}, `Credentials for ${newCredential.name}`),
     credentialDetails(newCredential),
+    button("Done", ({ target }) => {
+      newCredential = null;
+      target.closest("section").remove();
+    }),
   );
 
 export function accountPage({ now }) {
@@ -170,12 +169,12 @@ export function accountPage({ now }) {
   const subtitle = hasRole("admin") ? expiring : `Only admins can add users. ${expiring}`;
   if (!me.ends_at) return [title("", text, subtitle)]; // the node token and the control socket have no user
   const heading = title("", text, subtitle, ...renderExtensions("accountActions"));
-  return [heading, ...renderExtensions("userSections", now, revision, me.name)];
+  return [heading, ...renderExtensions("userSections", now, me.name)];
 }
 
 export function usersPage({ now }) {
   if (!hasRole("admin")) return accountPage({ now });
-  const users = cachedQuery("people", revision, () => request("GET", "/ui/people"));
+  const users = liveQuery("/ui/people");
   if (!users) return [title("", "Users")];
   if (users.loadError) return [title("warn", users.loadError)];
   const active = users.filter((user) => user.until > now),
@@ -198,8 +197,8 @@ export function usersPage({ now }) {
         ? users.map((user) => userRow(user, now))
         : [el("li", { class: "none" }, "Anyone who has the node token has full access.")]),
     ),
-    credentialBox(),
+    credentialBox(users),
     userForm(),
-    ...(users.length ? renderExtensions("userSections", now, revision) : []),
+    ...(users.length ? renderExtensions("userSections", now) : []),
   ];
 }

@@ -166,7 +166,7 @@ export function secretsPage({ secrets, configs, now }) {
     title("", `${pluralize(secrets.length, "secret")} and ${pluralize(configs.length, "config")}`, "", ...toolbar()),
     part("Secrets", "secret", secrets, "Secrets hold passwords and keys that tasks read as files."),
     part("Configs", "config", configs, "Configs hold files that tasks read, such as nginx.conf."),
-    registryLogins(now),
+    registryLogins(),
   ];
 }
 

@@ -1,36 +1,25 @@
 // The Alerts page.
 
 import { button, field, el } from "./dom.js";
-import { cachedQuery } from "./query_cache.js";
-import { requestRender, group, title } from "./lists.js";
+import { liveQuery } from "./query_cache.js";
+import { group, title } from "./lists.js";
 import { runAction, confirm, submitHandler, toast } from "./dialogs.js";
 import { request, hasRole, me } from "./api.js";
 import { pluralize, formatDuration } from "./format.js";
 import { extend } from "./extensions.js";
-
-let revision = 0; // incremented after each change, to invalidate the query cache
-
-const refresh = () => {
-  revision += 1;
-  requestRender();
-};
 
 function alertRow(alert) {
   const path = `/ui/alerts/${encodeURIComponent(alert.name)}`;
   const test = async () => {
     toast("Sending a test…");
     await runAction(() => request("POST", `${path}/test`), `Sent a test notification to ${alert.name}`);
-    refresh();
   };
   const confirmRemoval = () =>
     confirm(
       `Remove alert ${alert.name}?`,
       `This stops ${alert.format === "heartbeat" ? "heartbeats" : "notifications"} to ${alert.to}.`,
       "Remove",
-      async () => {
-        await request("DELETE", path);
-        refresh();
-      },
+      () => request("DELETE", path),
       `Removed alert ${alert.name}`,
     );
   const timing = alert.format === "heartbeat" ? "a heartbeat every minute" : `after ${formatDuration(alert.wait)}`;
@@ -51,7 +40,7 @@ function alertRow(alert) {
   );
 }
 
-const createAlert = submitHandler(refresh, async ({ name, to, wait }) => {
+const createAlert = submitHandler(async ({ name, to, wait }) => {
   toast("Sending a test…");
   const address = to.includes("@") && !to.includes(":") ? `mailto:${to.trim()}` : to.trim();
   const timing = wait === "heartbeat" ? { heartbeat: true } : { wait: Number(wait) };
@@ -84,7 +73,8 @@ const alertForm = () =>
 function alertsPage() {
   if (!hasRole("admin"))
     return [title("", "Alerts", me.role ? "Only admins can manage alerts." : "Sign in to view alerts.")];
-  const result = cachedQuery("alerts", revision, () => request("GET", "/ui/alerts")) ?? [];
+  const result = liveQuery("/ui/alerts");
+  if (!result) return [title("", "Alerts")];
   const none = el("li", { class: "none" }, "No alerts yet. Add an email address or the webhook URL of a chat channel.");
   const rows = result.loadError
     ? [el("li", { class: "none" }, result.loadError)]

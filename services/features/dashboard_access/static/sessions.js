@@ -1,15 +1,12 @@
 // Sign-in links with their QR codes, and the list of sessions.
 
 import { button, el, svg } from "./dom.js";
-import { cachedQuery } from "./query_cache.js";
-import { copyBox, group, requestRender } from "./lists.js";
+import { liveQuery } from "./query_cache.js";
+import { copyBox, group } from "./lists.js";
 import { confirm, runAction } from "./dialogs.js";
 import { me, request } from "./api.js";
 import { ago, day } from "./format.js";
 import { extend } from "./extensions.js";
-
-const REFRESH_S = 10; // sessions aren't part of the state stream
-let revocations = 0;
 
 // Scanners need dark modules on a light background, so the colors don't follow the theme.
 function qrCode(rows) {
@@ -40,11 +37,7 @@ function sessionRow(session, now, showsUser) {
       session.current ? "Sign out this browser?" : `Sign out ${session.user} on this device?`,
       `${device}. Devices that were signed in from it are signed out too.`,
       "Sign out",
-      async () => {
-        await request("DELETE", `/ui/sessions/${encodeURIComponent(session.id)}`);
-        revocations += 1;
-        requestRender();
-      },
+      () => request("DELETE", `/ui/sessions/${encodeURIComponent(session.id)}`),
       "Signed out",
     );
   const details = [
@@ -62,11 +55,9 @@ function sessionRow(session, now, showsUser) {
   );
 }
 
-// Lists one user's sessions, or everyone's. `revision` changes when a change to a user may have revoked sessions.
-function sessionList(now, revision, user = "") {
-  const path = `/ui/sessions?user=${encodeURIComponent(user)}`;
-  const version = `${revision} ${revocations} ${Math.floor(now / REFRESH_S)}`;
-  const sessions = cachedQuery(path, version, () => request("GET", path));
+// Lists one user's sessions, or everyone's.
+function sessionList(now, user = "") {
+  const sessions = liveQuery(`/ui/sessions?user=${encodeURIComponent(user)}`);
   if (!sessions) return null;
   const none = el("li", { class: "none" }, sessions.loadError ?? "No browser is signed in with a link.");
   return group("Sessions", "", sessions.length ? sessions.map((each) => sessionRow(each, now, !user)) : none);
