@@ -20,7 +20,7 @@ from swarmbus.dispatcher.core.control.secrets_configs import (
 from swarmbus.dispatcher.core.control.services import create_service
 from swarmbus.dispatcher.core.control.volumes import create_volume
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS
-from swarmbus.kit.errors import Conflict, InvalidArgument, NotFound
+from swarmbus.kit.errors import Conflict, FailedPrecondition, InvalidArgument, NotFound
 from swarmbus.kit.messages.control import CreateServiceRequest, Filters
 from swarmbus.kit.model.ids import SecretId, ServiceId
 from swarmbus.kit.model.liveness import is_task_active
@@ -374,6 +374,15 @@ def test_secret_rotation_updates_services_and_eventually_deletes_old_version() -
     assert status is not None
     assert status.state is UpdateState.COMPLETED
     assert [each.number for each in list_versions(swarm.state, SECRETS, created)] == [2]
+
+
+def test_rotation_of_replaced_version_is_rejected() -> None:
+    swarm = MemorySwarm(2)
+    secret = add_secret(swarm)
+    swarm.create_service(a_service_spec(task=task_spec_using(secret)))
+    rotate(swarm)
+    with pytest.raises(FailedPrecondition, match="already been replaced"):
+        rotate_secret_or_config(swarm.state, SECRETS, secret.id, b"three", "", "late", swarm.now)
 
 
 def test_failed_secret_rotation_rolls_back_regardless_of_update_policy() -> None:

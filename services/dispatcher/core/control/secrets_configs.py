@@ -185,6 +185,11 @@ def rotate_secret_or_config(
         users = [each for each in view.services.values() if version_id in kind.used_by(each.spec)]
         return RequestResult(obj=known), tuple(sorted(each.name for each in users))
     old = find_secret_or_config(view, kind, object_id)
+    if old.superseded_by is not None:  # Otherwise, the name would have two current versions.
+        raise FailedPrecondition(
+            f"cannot rotate version {old.number} of {kind.noun} {old.name}: it has already been replaced",
+            hint="check the current version, and try again",
+        )
     _check_feature_rules(view, old)
     labels = without_rejected_fingerprint(old.spec.annotations.labels, data)
     spec = replace(old.spec, data=data, annotations=replace(old.spec.annotations, labels=labels))
