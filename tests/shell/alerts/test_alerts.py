@@ -184,9 +184,12 @@ def test_failed_alert_delivery_is_retried_without_blocking_other_receivers() -> 
             bad.status, bad.response_body = "404 Not Found", "no_service"
             for name, receiver in (("good", good), ("bad", bad)):
                 await swarm.client.alerts.create(name, f"http://127.0.0.1:{receiver.port}/{TOKEN}")
+            with pytest.raises(FailedPrecondition, match="no_service"):
+                await swarm.sender.send_test_notification("bad")
+            assert "404" in (await swarm.client.alerts.get("bad")).problem
             swarm.server.issues = (NODE,)
             await swarm.pass_time(300)
-            assert (len(good.requests), len(bad.requests)) == (1, 4), "expected retries after 30, 60, and 120 seconds"
+            assert (len(good.requests), len(bad.requests)) == (1, 5), "expected retries after 30, 60, and 120 seconds"
             state = await swarm.client.alerts.get("bad")
             assert state.problem == "the alert receiver returned status 404: no_service"
             with pytest.raises(FailedPrecondition, match="no_service") as caught:

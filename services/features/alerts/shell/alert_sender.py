@@ -126,6 +126,8 @@ class AlertSender:
         try:
             response = await self._send_if_still_leader(alert, TEST)
         except DeliveryFailed as failure:
+            problem, now = str(failure), self._clock.wall()
+            await self._update_stored_alert(name, lambda x: notifications.mark_alert_delivery_failed(x, problem, now))
             raise FailedPrecondition(f"failed to deliver the test message to {alert.to}: {failure}") from None
         # The receiver works, so cancel its backoff to let pending notifications be sent immediately.
         self._deliveries.get(name, notifications.DeliveryState()).next_at = 0.0
