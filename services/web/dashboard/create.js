@@ -1,9 +1,11 @@
 // Create and edit pages: a form on the left and a preview of the changes on the right.
 
 import { field, el } from "./dom.js";
-import { stackField } from "./fields.js";
+import { stackField, text } from "./fields.js";
 import { title } from "./lists.js";
-import { runAction } from "./dialogs.js";
+import { submitHandler, toast } from "./dialogs.js";
+import { discardDraft, loadDraft, saveDraft } from "./drafts.js";
+import { dataField } from "./payloads.js";
 import { serviceForm } from "./service_form.js";
 import { request, hasRole, scopedName } from "./api.js";
 import { extendTable } from "./extensions.js";
@@ -38,42 +40,35 @@ export function create([kind = "", ...route], state) {
 
 // -- Secrets and configs
 
-const toBase64 = (text) =>
-  btoa(Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join(""));
+const toBase64 = (value) =>
+  btoa(Array.from(new TextEncoder().encode(value), (byte) => String.fromCharCode(byte)).join(""));
 const PAYLOAD_LABELS = {
   secret: ["Value", "Tasks read the secret from /run/secrets/NAME. You can't view the value here after you save it."],
   config: ["Content", "Tasks read the config as a file. Previous versions are retained."],
 };
 
 function payload(_existing, _state, kind) {
-  const [label, hint] = PAYLOAD_LABELS[kind];
-  const name = el("input", {
-    id: "payload-name",
-    autocomplete: "off",
-    required: true,
-    placeholder: kind === "secret" ? "db-password" : "nginx.conf",
+  const [label, hint] = PAYLOAD_LABELS[kind],
+    key = `new ${kind}`,
+    draft = loadDraft(key) ?? {};
+  const placeholder = kind === "secret" ? "db-password" : "nginx.conf";
+  const name = text("name", { required: true, placeholder, value: draft.name }),
+    data = dataField({ rows: kind === "secret" ? 3 : 14 }, draft.data);
+  const onsubmit = submitHandler(async ({ stack }) => {
+    const spec = { ...scopedName(name.value.trim(), stack), Data: toBase64(data.value) };
+    await request("POST", `/${kind}s/create`, spec);
+    discardDraft(key);
+    toast(`Created ${spec.Name}`);
+    location.hash = "#/secrets";
   });
-  const value = el("textarea", {
-    id: "payload-value",
-    rows: kind === "secret" ? 3 : 14,
-    spellcheck: "false",
-    autocomplete: "off",
-    class: "code",
-    required: true,
-  });
-  const form = el(
+  // The browser can write a draft to its disk, so that never has a secret's value.
+  const oninput = () => saveDraft(key, { name: name.value, data: kind === "secret" ? "" : data.value });
+  return el(
     "form",
-    { class: "ask" },
+    { class: "ask", onsubmit, oninput },
     field("Name", name),
     stackField(),
-    field(label, value, hint),
+    field(label, data, hint),
     el("div", { class: "do" }, el("button", { class: "first" }, `Create ${kind}`)),
   );
-  form.onsubmit = async (event) => {
-    event.preventDefault();
-    const spec = { ...scopedName(name.value.trim(), form.elements.stack?.value), Data: toBase64(value.value) };
-    if (await runAction(() => request("POST", `/${kind}s/create`, spec), `Created ${spec.Name}`))
-      location.hash = "#/secrets";
-  };
-  return form;
 }

@@ -1,15 +1,16 @@
 // Streams the logs of a task, service, or stack. This is the only list in the dashboard that scrolls automatically.
 // Lines are highlighted by content, not by stream, because many applications write all output to stderr.
 
-import { button, el } from "./dom.js";
+import { button, el, withInlineCode } from "./dom.js";
 import { events, hasRole } from "./api.js";
 import { clock } from "./format.js";
 
 const LINES_MAX = 1000;
 const RETRY_MS = 2000;
-const BAD = /\b(error|fatal|critical|panic|exception|traceback)\b/i,
-  WARN = /\bwarn(ing)?\b/i;
+const BAD = /(error|exception)\b|\b(fatal|critical|panic|traceback)\b/i,
+  WARN = /warning\b|\bwarn\b/i;
 const levelOf = (text) => (BAD.test(text) ? "bad" : WARN.test(text) ? "warn" : "");
+const SCOPE = "This covers only the newest lines, which are loaded here. `swarmctl logs` has the older ones.";
 const FOLLOW_MARGIN_PX = 24; // within this many pixels of the bottom, the view follows new lines
 
 // `sources` holds the query parameters that select the logs. `describeLine` returns a line's label and node name.
@@ -31,11 +32,13 @@ export function logs(sources, describeLine) {
     autocomplete: "off",
   });
   const problemsOnly = el("input", { type: "checkbox" });
+  const scope = el("small", { hidden: true }, withInlineCode(SCOPE));
   const matches = (row) =>
     (!problemsOnly.checked || row.className) &&
     row.textContent.toLowerCase().includes(search.value.trim().toLowerCase());
   const applyFilter = () => {
     for (const row of box.children) row.hidden = row !== none && !matches(row);
+    scope.hidden = !search.value.trim() && !problemsOnly.checked;
     toEnd();
   };
   search.oninput = problemsOnly.onchange = applyFilter;
@@ -93,5 +96,5 @@ export function logs(sources, describeLine) {
     search,
     el("label", { class: "check" }, problemsOnly, "Errors and warnings only"),
   );
-  return { element: el("div", { class: "logs" }, tools, box, end), stop: () => controller.abort() };
+  return { element: el("div", { class: "logs" }, tools, scope, box, end), stop: () => controller.abort() };
 }

@@ -142,7 +142,7 @@ def test_service_view_shows_logs_task_history_and_findings(dashboard: Dashboard,
     expect(page.locator(".log p").first).to_contain_text("Serving HTTP")
     expect(page.locator(".log p").last).to_contain_text("shutting down slowly")
     expect(page.locator(".log p", has_text="web.2")).to_contain_text('"GET / HTTP/1.1" 200 <b>')
-    expect(page.locator(".log .bad")).to_have_text(["22:13:22web.3error: no such page"])
+    expect(page.locator(".log .bad")).to_have_text(["22:13:22web.3RuntimeError: no such page"])
     assert dashboard.web.server.log_requests[-1].selector.include_removed
     page.get_by_label("Errors and warnings only").check()
     expect(page.locator(".log p:visible")).to_have_count(1)
@@ -164,7 +164,12 @@ def test_service_view_shows_logs_task_history_and_findings(dashboard: Dashboard,
 def add_logs_and_finding(server: ControlServer, service: Service) -> None:
     """Give a service task log lines, and a reason why it hasn't converged."""
     tasks = sorted(server.state.tasks_of_service(service.id).values(), key=lambda task: task.slot)
-    texts = ("Serving HTTP on 0.0.0.0", '"GET / HTTP/1.1" 200 <b>', "error: no such page", "shutting down slowly")
+    texts = (
+        "Serving HTTP on 0.0.0.0",
+        '"GET / HTTP/1.1" 200 <b>',
+        "RuntimeError: no such page",
+        "shutting down slowly",
+    )
     lines = tuple(
         LogLine(
             task_id=task.id,

@@ -121,8 +121,10 @@ class WebHarness:
 
     def close(self) -> None:
         """Close the listeners, the app, and the buses."""
-        self._thread.run(self._close())
-        self._thread.close()
+        if self._buses:  # A test may have closed them already.
+            self._thread.run(self._close())
+            self._thread.close()
+            self._buses = []
 
     async def _close(self) -> None:
         if self._app is not None:
