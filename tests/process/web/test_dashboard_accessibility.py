@@ -70,6 +70,15 @@ UNNAMED_ELEMENTS_SCRIPT = """() => [...document.querySelectorAll("a[href], butto
   .map((each) => each.outerHTML.slice(0, 120))"""
 """Finds elements without an accessible name."""
 
+TOO_WIDE_SCRIPT = """(width) => {
+  const overflows = (each) => each.scrollWidth > each.clientWidth + 1;
+  const labels = [...document.querySelectorAll("#places a")].filter(overflows);
+  const isWide = Math.max(document.documentElement.scrollWidth, panel.scrollWidth) > width;
+  const causes = [...document.querySelectorAll("body *")].filter((each) => each.getBoundingClientRect().right > width);
+  return [...labels, ...(isWide ? [...causes.slice(0, 3), document.body] : [])].map((each) => each.outerHTML.slice(0, 70));
+}"""
+"""Finds overlapping navigation labels, and the elements that make the page wider than the screen."""
+
 DUPLICATE_IDS_SCRIPT = """() => {
   const ids = [...document.querySelectorAll("[id]")].map((each) => each.id);
   return ids.filter((id, at) => ids.indexOf(id) !== at);
@@ -137,9 +146,12 @@ def addresses(dashboard: Dashboard) -> Iterator[str]:
     )
 
 
-@pytest.mark.parametrize(("size", "dark"), [(DESKTOP, False), (DESKTOP, True), (PHONE, False), (PHONE, True)])
+@pytest.mark.parametrize(
+    ("size", "dark", "text_size"),
+    [(DESKTOP, False, "100%"), (DESKTOP, True, "100%"), (PHONE, False, "200%"), (PHONE, True, "100%")],
+)
 def test_every_view_fits_screen_and_is_accessible(
-    dashboard: Dashboard, browser: Browser, size: tuple[int, int], dark: bool
+    dashboard: Dashboard, browser: Browser, size: tuple[int, int], dark: bool, text_size: str
 ) -> None:
     dashboard.web.call(without_certificate)
     page = opened(browser, dashboard.address, size=size, dark=dark)
@@ -147,6 +159,7 @@ def test_every_view_fits_screen_and_is_accessible(
     page.on("console", lambda message: console_messages.append(f"{message.text} {message.location}"))
     page.on("pageerror", lambda error: console_messages.append(str(error)))
     sign_in(page)
+    page.evaluate("size => { document.documentElement.style.fontSize = size }", text_size)
     wrong: dict[str, Any] = {}
     for address in addresses(dashboard):
         page.evaluate("(address) => { location.hash = `#/${address}`; }", address)
@@ -154,14 +167,14 @@ def test_every_view_fits_screen_and_is_accessible(
         expect(page.locator("#panel .body, form, .title p").last).to_be_attached()
         page.wait_for_function("() => document.getAnimations().every((each) => each.effect.getTiming().iterations > 1)")
         found = {
-            "too wide": page.evaluate("Math.max(document.documentElement.scrollWidth, panel.scrollWidth)") > size[0],
+            "too wide": page.evaluate(TOO_WIDE_SCRIPT, size[0]),
             "faint": page.evaluate(LOW_CONTRAST_SCRIPT),
             "nameless": page.evaluate(UNNAMED_ELEMENTS_SCRIPT),
             "double": page.evaluate(DUPLICATE_IDS_SCRIPT),
         }
         if any(found.values()):
             wrong[address] = {name: each for name, each in found.items() if each}
-    assert not wrong
+    assert not wrong, "\n".join(map(str, wrong.items()))
     assert not console_messages
 
 
