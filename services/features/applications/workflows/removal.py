@@ -195,16 +195,17 @@ def _format_attaching(plan: RemovalPlan, database: Database) -> Iterator[str]:
 def _describe_backup(
     plan: RemovalPlan, key: VolumeKey, restore: Sequence[str], secret_flag: str, now: float, later: Iterable[str] = ()
 ) -> str:
-    copies = [stored for stored in plan.policies if stored.policy.volume == key and latest_backup_time(stored.job)]
+    copies = [stored for stored in plan.policies if stored.policy.volume == key]
     if not copies:
         return "no backup was found, so this data is permanently lost"
     newest = max(copies, key=lambda stored: latest_backup_time(stored.job))
     source = ["--from", CLUSTER_DESTINATION if newest.policy.is_cluster else newest.policy.to]
     for variable, secret in newest.policy.secrets.items():
         source += (secret_flag, f"{variable}={secret}")
-    age = format_time_ago(latest_backup_time(newest.job), now)
+    at = latest_backup_time(newest.job)
+    state = f"last backed up {format_time_ago(at, now)}" if at else "lost, unless a first backup succeeds now"
     commands = (swarmctl(*restore, *source, backticks=False).text, *later)
-    return f"last backed up {age}; to get that back, run `{' && '.join(commands)}`"
+    return f"{state}; to get that back, run `{' && '.join(commands)}`"
 
 
 async def remove_data(context: Context, plan: RemovalPlan) -> None:
