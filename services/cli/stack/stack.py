@@ -27,7 +27,6 @@ from swarmbus.cli.framework.parser import (
 )
 from swarmbus.cli.stack.build_flags import add_build_flags, with_build_flags
 from swarmbus.cli.stack.history import add_history_arguments, show_stack_history
-from swarmbus.cli.stack.removal import remove_stack
 from swarmbus.cli.subcommands.image_resolution import add_image_arguments, parse_image_resolve_mode
 from swarmbus.cli.subcommands.service import add_restore_volumes_flag, print_service_tasks, print_services
 from swarmbus.kit.errors import InvalidArgument, NotFound
@@ -44,6 +43,7 @@ from swarmbus.operations.stacks import (
     list_stack_expiries,
     list_stack_services,
 )
+from swarmbus.releases.workflows.deploying.stack_removal import remove_stack
 from swarmbus.releases.workflows.stack.options import (
     DeployOptions,
     load_stack,
@@ -363,14 +363,19 @@ async def _require_stack_services(context: Context, stack: str) -> tuple[Service
     aliases=("remove", "down"),
 )
 async def _remove_stacks(context: Context, flags: argparse.Namespace) -> CommandExitCode:
+    def print_id(service_id: str) -> None:
+        if not context.output.out.isatty():
+            context.output.print_line(service_id)
+
     outcome = CommandExitCode.OK
     for stack in flags.stacks:
         try:
-            result = await remove_stack(context, stack)
+            errors = await remove_stack(context, stack, on_removed=print_id)
         except NotFound as error:
-            print_error_with_hints(context.output, error)
-            result = exit_code_for_error(error)
-        outcome = outcome or result
+            errors = [error]
+        for each in errors:
+            print_error_with_hints(context.output, each)
+            outcome = outcome or exit_code_for_error(each)
     return outcome
 
 

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from swarmbus.cli.formatting.output import CommandOutput
 from swarmbus.cli.framework.command_context import Context
-from swarmbus.cli.stack.removal import remove_stack
 from swarmbus.client.services import Services
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.kit.errors import FailedPrecondition, PermissionDenied, SwarmError, Unavailable
@@ -23,6 +22,7 @@ from swarmbus.kit.model.states import Availability, MountType
 from swarmbus.operations.context import CallbackReporter, ProgressEvent
 from swarmbus.operations.context import Context as WorkflowContext
 from swarmbus.releases.workflows.deploying.deployment import Deployment
+from swarmbus.releases.workflows.deploying.stack_removal import remove_stack
 from swarmbus.releases.workflows.rollout.observer import DeploymentObserver
 from swarmbus.releases.workflows.rollout.snapshots import SnapshotReader
 from swarmbus.releases.workflows.stack.options import DeployOptions

@@ -1,4 +1,4 @@
-"""Finds what belongs to an application, and deletes its data. Used by ``swarmctl app rm``.
+"""Finds what belongs to an application, and deletes it. Used by ``swarmctl app rm`` and the dashboard.
 
 Invariants:
 
@@ -57,6 +57,7 @@ from swarmbus.operations.stacks import list_stack_expiries, list_stack_services
 from swarmbus.operations.stored.kinds import report_warning
 from swarmbus.operations.system_services import remove_service_if_exists
 from swarmbus.releases.workflows.deploying.retained_variables import wait_for_exits
+from swarmbus.releases.workflows.deploying.stack_removal import remove_stack
 
 EXPIRY_WAIT_S: Final = 120.0
 LAST_BACKUP_S: Final = 600.0
@@ -145,7 +146,7 @@ async def _list_volumes(
     return own, kept
 
 
-async def remember_volumes(context: Context, plan: RemovalPlan) -> None:
+async def _remember_volumes(context: Context, plan: RemovalPlan) -> None:
     """Let a repeated removal find the volumes after the services are gone. Without a record, it lists them as kept."""
     if plan.record.entries:
         names = {*plan.record.retained_data, *(key.name for key in plan.volumes)}
@@ -208,7 +209,26 @@ def _describe_backup(
     return f"{state}; to get that back, run `{' && '.join(commands)}`"
 
 
-async def remove_data(context: Context, plan: RemovalPlan) -> None:
+async def remove_app(context: Context, plan: RemovalPlan) -> None:
+    """Delete everything in a plan that the user has confirmed."""
+    await _remember_volumes(context, plan)
+    await _remove_stack(context, plan.app)
+    await _remove_data(context, plan)
+    await _remove_stack(context, plan.app)  # The databases may have kept a network in use.
+
+
+async def _remove_stack(context: Context, app: str) -> None:
+    try:
+        errors = await remove_stack(context, app, is_quiet=True)
+    except NotFound:
+        return
+    if errors:
+        for error in errors[1:]:
+            context.output.print_to_stderr(f"error: {error}")
+        raise errors[0]
+
+
+async def _remove_data(context: Context, plan: RemovalPlan) -> None:
     """Delete the databases, the volumes, and the settings of an application whose services are removed."""
     note = context.output.print_to_stderr
     if not await wait_for_exits(context, plan.services):

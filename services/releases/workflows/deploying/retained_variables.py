@@ -50,7 +50,7 @@ async def prepare_removal(
     if not (generated or stored.entries):
         return False
     may_write = any(get_app_directory(service.spec.task) for service in services)
-    if not (has_retained or may_write or await _has_data(context, app, services, stored)):
+    if not (has_retained or may_write or await has_data(context, app, services, stored)):
         return False
     is_admin, admin_only = await context.is_admin(), await fetch_admin_only(context, sources)
     is_trusted = all(admin_only.describe(each, is_current=True) for each in sources)
@@ -80,7 +80,7 @@ def _list_data(services: Sequence[Service], stored: App) -> Iterator[str]:
         yield _ELSEWHERE
 
 
-async def _has_data(context: Context, app: str, services: Sequence[Service], stored: App) -> bool:
+async def has_data(context: Context, app: str, services: Sequence[Service], stored: App) -> bool:
     known = stored.retained_data
     if (_ELSEWHERE in known and stored.variables) or any(_list_data(services, stored)):
         return True
@@ -98,9 +98,9 @@ async def finish_removal(
     ``may_have_data`` is the result of ``prepare_removal``. The record is read again, because a release can change it.
     """
     stored = await fetch_app(context.client, app)
-    has_data = partial(_has_data, context, app, services, stored)
+    check_data = partial(has_data, context, app, services, stored)
     if may_have_data and (
-        has_retained or await has_data() or not await wait_for_exits(context, services) or await has_data()
+        has_retained or await check_data() or not await wait_for_exits(context, services) or await check_data()
     ):
         await _retain_variables(context, app, services)
     elif stored.entries:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from contextlib import suppress
 from functools import partial
 
 from swarmbus.cli.framework.command_context import Context
@@ -11,7 +10,6 @@ from swarmbus.cli.framework.command_registry import declare_command
 from swarmbus.cli.framework.exit_codes import CommandExitCode
 from swarmbus.cli.framework.parser import argument
 from swarmbus.features.applications.cli.app_argument import add_app_argument, get_named_app, require_directory_app
-from swarmbus.kit.errors import NotFound
 
 
 @declare_command(
@@ -22,7 +20,6 @@ from swarmbus.kit.errors import NotFound
     aliases=("remove",),
 )
 async def _remove_app(context: Context, flags: argparse.Namespace) -> CommandExitCode:
-    from swarmbus.cli.stack.removal import remove_stack  # noqa: PLC0415 - slow to import
     from swarmbus.features.applications.workflows import removal  # noqa: PLC0415 - slow to import
 
     named, output = get_named_app(flags), context.output
@@ -33,14 +30,7 @@ async def _remove_app(context: Context, flags: argparse.Namespace) -> CommandExi
         output.print_to_stderr(f"  {line}")
     context.confirm_name(app, flags.confirm)
     output.on_interrupt = f"interrupted: to finish, run `swarmctl app rm {app}` again"
-    await removal.remember_volumes(context, plan)
-    with suppress(NotFound):
-        if outcome := await remove_stack(context, app, is_quiet=True):
-            return outcome
-    await removal.remove_data(context, plan)
-    with suppress(NotFound):  # The databases may have kept a network in use.
-        if outcome := await remove_stack(context, app, is_quiet=True):
-            return outcome
+    await removal.remove_app(context, plan)
     output.print_line(f"deleted {app}")
     return CommandExitCode.OK
 
