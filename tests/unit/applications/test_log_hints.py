@@ -101,6 +101,12 @@ def test_error_with_database_leads_to_one_command(output: str, expected: str) ->
     assert expected in hint
 
 
+def test_hint_does_not_blame_database_whose_url_is_replaced() -> None:
+    spec = with_app_variables(ATTACHED, {"DATABASE_URL": "postgresql://a:b@127.0.0.1:5999/c"})
+    (hint,) = list_hints(spec, "Error: connect ECONNREFUSED 127.0.0.1:5999")
+    assert "the DATABASE_URL from `env set`" in hint
+
+
 def test_hint_names_stored_variable_that_hides_attachment() -> None:
     (hint,) = list_hints(with_app_variables(ATTACHED, {"DB_HOST": "localhost"}), REFUSED)
     assert "`swarmctl db attach pg shop --env 'DB_HOST={host}' && swarmctl env unset shop DB_HOST &&" in hint

@@ -22,7 +22,7 @@ from swarmbus.kit.model.releases.records import HintScope
 from swarmbus.kit.model.specs import ServiceSpec, get_argv
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.text import parse_assignments
-from swarmbus.kit.model.workloads.app_variables import VARIABLES_LABEL
+from swarmbus.kit.model.workloads.app_variables import get_app_variables
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.releases.core.database_needs import RECIPE_KINDS, DatabaseKind
 from swarmbus.releases.core.rollout.limits import SEARCHED_LINES
@@ -158,7 +158,10 @@ class _Hints:
             port = re.search(r"@127\.0\.0\.1:(\d+)", self._env.get(f"{link.prefix}_URL", ""))
             if log_errors.has_connection_failure(self._text, port[1] if port else link.name):
                 down.add(kind)
-                yield f"database {link.name} doesn't accept connections; run `swarmctl why {link.name}`"
+                if (name := f"{link.prefix}_URL") in get_app_variables(self._spec):
+                    yield f"nothing responds at the {name} from `env set`, which replaces the address of database {link.name}"
+                else:
+                    yield f"database {link.name} doesn't accept connections; run `swarmctl why {link.name}`"
         for kind in log_errors.find_unreachable_servers(self._text):
             if kind not in down and not self._is_offered(kind):
                 yield self._describe_unreachable(kind)
@@ -167,7 +170,7 @@ class _Hints:
         if (link := self._attached.get(kind)) is None:
             return f"no {ENGINE_NAMES[kind]} database is attached; {self._suggest_server(kind, {})}"
         problem = f"the application doesn't use the address of database {link.name}"
-        stored = map_database_variables(kind, self._spec.annotations.labels.get(VARIABLES_LABEL, "").split())
+        stored = map_database_variables(kind, get_app_variables(self._spec))
         if stored:
             unset = f"swarmctl env unset {self._app} {' '.join(stored)}"
             command = f"{self._format_attach(link, stored)} && {unset} && {self._deploy}"

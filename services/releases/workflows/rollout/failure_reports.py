@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus.kit.errors import NotFound, SwarmError
 from swarmbus.kit.messages.control import Filters
+from swarmbus.kit.model.apps.app import Variable
 from swarmbus.kit.model.ids import TaskId
 from swarmbus.kit.model.objects import Service, Task
 from swarmbus.kit.model.port_responses import PORT_HINT, Reach
@@ -53,7 +54,7 @@ async def describe_held_task(context: Context, service: Service, failure: PortFa
     """Return the lines that show a new task's errors before its deadline."""
     report = StartupFailed(f"warning: {service.name}: the new task returns errors, so the old version keeps serving")
     with suppress(SwarmError):
-        _add_log_lines(report, service.spec, await _fetch_log_lines(context, failure.task_id), plan.hint_scope)
+        _add_log_lines(report, service.spec, await _fetch_log_lines(context, failure.task_id), plan)
     rollback = suggest_rollback(plan.stack, is_app=plan.is_app)
     report.add_note(f"  hint: if it isn't only starting, cancel this release with {rollback}")
     return [str(report), *report.__notes__]
@@ -86,9 +87,7 @@ async def _describe_task_failure(
     error = StartupFailed(
         f"{name}: {outcome}: {reason}" + (f" ({failure.crashes} attempts)" if failure.crashes > 1 else "")
     )
-    _add_log_lines(
-        error, _get_released_spec(service, plan), lines, plan.hint_scope, JOB_LINES if progress.job else LINES
-    )
+    _add_log_lines(error, _get_released_spec(service, plan), lines, plan, JOB_LINES if progress.job else LINES)
     for hint in _list_task_hints(service, task, plan):
         error.add_note(f"  hint: {hint}")
     if is_rolled_back and progress.desired:
@@ -165,7 +164,7 @@ async def describe_exit(context: Context, service: Service, task: Task) -> Start
     """Return the error for a task that has exited, although its service is meant to keep running."""
     lines = await _fetch_log_lines(context, task.id)
     error = StartupFailed(f"{service.name}: failed: {await _describe_task_exit(context, service.name, task, lines)}")
-    _add_log_lines(error, service.spec, lines, HintScope())
+    _add_log_lines(error, service.spec, lines, None)
     error.add_note(f"  hint: {_suggest_next_step(service, task)}")
     return error
 
@@ -187,7 +186,7 @@ async def _describe_port_failure(
         f"{service.name}: failed: {result}" + (f", for {failure.waited_s:.0f} s" if failure.waited_s >= 1 else "")
     )
     lines = await _fetch_log_lines(context, failure.task_id)
-    _add_log_lines(error, _get_released_spec(service, plan), lines, plan.hint_scope)
+    _add_log_lines(error, _get_released_spec(service, plan), lines, plan)
     if result.reach is Reach.REFUSED and service.spec.task.driver == "process":
         error.add_note(f"  hint: {PORT_HINT}")
     elif result.reach is Reach.REFUSED:
@@ -215,7 +214,7 @@ async def _fetch_log_lines(context: Context, task_id: str) -> list[str]:
 
 
 def _add_log_lines(
-    error: StartupFailed, spec: ServiceSpec, lines: Sequence[str], scope: HintScope, count: int = LINES
+    error: StartupFailed, spec: ServiceSpec, lines: Sequence[str], plan: ReleasePlan | None, count: int = LINES
 ) -> None:
     """Add the last ``count`` lines, and an application's exception and hints from all of them."""
     checks = load_server_checks()
@@ -224,7 +223,12 @@ def _add_log_lines(
     for line in list(checks.shorten_tracebacks(lines))[-count:]:
         error.add_note(f"    {line}")
     if is_app_process(spec):
-        for hint in checks.list_log_hints(spec, lines, scope):
+        entries = plan.change.entries if plan and plan.is_partial and plan.change else ()
+        if names := ", ".join(sorted(entry.name for entry in entries if isinstance(entry, Variable))):
+            error.add_note(
+                f"  hint: this release changed {names}, and no code; if the process worked before, check that change"
+            )
+        for hint in checks.list_log_hints(spec, lines, plan.hint_scope if plan else HintScope()):
             error.add_note(f"  hint: {hint}")
 
 
