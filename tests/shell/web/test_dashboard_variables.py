@@ -139,7 +139,7 @@ def test_invalid_edit_is_rejected_without_its_value(site: Site, values: Any) -> 
 def test_pasted_file_is_literal_and_never_reads_host_environment(site: Site) -> None:
     reply = site.send("/ui/env-file", {"text": '# note\nexport A="x\\ny"\r\nB=$HOME\nPATH\nC=\'{{ "\n2\'\n'})[1]
     assert reply["values"] == {"A": "x\ny", "B": "$HOME", "C": '{{ "\n2'}
-    assert len(reply["warnings"]) == 1
+    assert reply["warnings"][1:] == [".env:4 has no =, so it is ignored"]
     for text in ('A="hush', "A=hush" + " " * 5000, "A=hush\n" * 10_000):
         status, reply = site.send("/ui/env-file", {"text": text})
         assert (status, "hush" in reply["message"]) == (400, False)
