@@ -1,28 +1,37 @@
 // The releases of a stack: its history, and the actions that deploy, roll back, and remove the stack.
 
-import { button, el, statusIcon } from "./dom.js";
-import { cachedQuery } from "./query_cache.js";
+import { button, el, statusIcon, withInlineCode } from "./dom.js";
+import { cachedQuery, liveQuery } from "./query_cache.js";
+import { section } from "./components.js";
 import { row } from "./overview.js";
 import * as api from "./api.js";
-import { formatRelativeTime, pluralize } from "./format.js";
-import { confirm } from "./dialogs.js";
+import { formatRelativeTime } from "./format.js";
+import { confirm, runAction } from "./dialogs.js";
 import { menu, requestRender } from "./lists.js";
 import { extend } from "./extensions.js";
-import { openRollback } from "./rollback.js";
-import { buildLog, release, releases, stack as changeStack } from "./stack_api.js";
+import { openRollback, startedRollbacks } from "./rollback.js";
+import { releasesPath, stack as changeStack } from "./stack_api.js";
 import { stackEditor } from "./stack_editor.js";
 
-const REFRESH_S = 3;
-const FAILED_BUILD_REFRESH_S = 15;
+const BUILD_LINES = 8;
 const ERROR_LINES_MAX = 3;
 const ERROR_LENGTH_MAX = 200;
-// A release in any other state is still active.
-const OUTCOMES = { succeeded: "good", superseded: "done", failed: "bad", "rolled back": "bad" };
 
-// The cluster decides for each service. An operator can restore a release that leaves the admin-only ones unchanged.
-const canRollBack = (services) => services.some(api.canEdit);
 // The editor can't build an application, because it lacks the source.
 const canEditFile = (services) => services.every((each) => api.canEdit(each) && !each.is_app);
+
+export const queryReleases = (name) => liveQuery(releasesPath(name));
+const readOnce = (path, version) => cachedQuery(path, version, () => api.request("GET", path));
+
+// The server tries each rollback, so this is read again only after a change to the stack.
+function queryRollbacks(subject, { name, services }, [latest]) {
+  const version = [latest.id, latest.state, ...services.map((each) => each.changed)].join(" ");
+  return api.hasRole("operator") ? readOnce(releasesPath(name, subject), version) : undefined;
+}
+
+// Returns a release's errors and file, if it has failed and the user may read them.
+export const queryFailure = (name, entry) =>
+  entry.may_have_errors && api.hasRole("operator") && readOnce(releasesPath(name, entry.number), `${entry.id} ${entry.state}`);
 
 function changeDetails({ number, summary, changes, images }) {
   const runs = Object.entries(images).map(([service, image]) => `Image of ${service}: ${image}`);
@@ -61,7 +70,7 @@ function logDetails(number, title, text, attributes = {}) {
 const expanded = new Set();
 
 function releaseBuild({ id, number, state }, name) {
-  const log = expanded.has(id) && cachedQuery(`build ${id}`, state, () => buildLog(name, number));
+  const log = expanded.has(id) && readOnce(releasesPath(name, number, "build"), state);
   const ontoggle = () => {
     expanded.add(id);
     requestRender();
@@ -70,21 +79,23 @@ function releaseBuild({ id, number, state }, name) {
   return logDetails(number, "Build log and versions", text, { ontoggle });
 }
 
-function failedBuild({ name }, latest, state) {
-  const version = `${latest.id} ${Math.floor(state.now / FAILED_BUILD_REFRESH_S)}`;
-  const text = cachedQuery(`failed build ${name}`, version, () => buildLog(name, 0))?.text;
-  return text ? [logDetails(0, "The last build failed", text)] : [];
+function failedBuild({ name }) {
+  const history = api.hasRole("operator") && queryReleases(name);
+  const text = history?.some?.((each) => each.has_build) && liveQuery(releasesPath(name, 0, "build"))?.text;
+  if (!text) return null;
+  return el(
+    "section",
+    { class: "reasons bad", id: "failed-build" },
+    el("h3", {}, "The last build failed, so its code was not deployed"),
+    el("pre", {}, text.trimEnd().split("\n").slice(-BUILD_LINES).join("\n")),
+    logDetails(0, "Whole log", text),
+  );
 }
 
-function releaseItem(entry, { name, services }, state) {
-  const { number, failed_services: failed } = entry,
-    status = OUTCOMES[entry.state] ?? "wait";
-  const canHaveErrors = status === "bad" || status === "done" || entry.state === "rolling back";
-  const details =
-    canHaveErrors &&
-    api.hasRole("operator") &&
-    cachedQuery(`release ${entry.id}`, entry.state, () => release(name, number));
-  const isEditable = entry.state === "rolled back" && details?.file && canEditFile(services);
+function releaseItem(entry, { name, services }, state, isTarget) {
+  const { number, failed_services: failed, standing: status } = entry,
+    details = queryFailure(name, entry);
+  const isEditable = entry.is_undone && details?.file && canEditFile(services);
   const pending = status === "wait" ? services.filter((each) => !each.schedule) : [];
   return el(
     "li",
@@ -111,37 +122,32 @@ function releaseItem(entry, { name, services }, state) {
     (details?.errors ?? []).map((error, at) => releaseError(error, `error-${number}-${at}`, status)),
     isEditable &&
       el("a", { class: "button", href: `#/new/stack/${encodeURIComponent(name)}/${number}` }, "Edit this file"),
-    entry.is_target &&
-      canRollBack(services) &&
-      button("Roll back to this release", () => openRollback(name, number), { id: `roll-back-${number}` }),
+    isTarget && button("Roll back to this release", () => openRollback(name, number), { id: `roll-back-${number}` }),
   );
 }
 
-function queryReleases(item, state) {
-  // Releases aren't part of the dashboard state, and can end without a change to any service.
-  const version = [Math.floor(state.now / REFRESH_S), ...item.services.map((each) => each.changed)].join(" ");
-  return cachedQuery(`releases ${item.name}`, version, () => releases(item.name));
-}
-
-// After a release that failed and wasn't rolled back, returns a button that restores the last release that worked.
-function rollbackAction(item, state) {
-  const history = canRollBack(item.services) && queryReleases(item, state);
-  if (history?.[0]?.state !== "failed") return null;
-  const good = history.find((each) => each.is_target && each.state === "succeeded");
+// After a release that failed and wasn't rolled back, returns a button that undoes it, if that changes anything.
+function rollbackAction(item) {
+  const history = api.hasRole("operator") && queryReleases(item.name);
+  const number = history?.length > 0 && queryRollbacks("failure", item, history)?.number;
   const attributes = { id: "roll-back-stack", class: "first" };
-  return good && button(`Roll back to release ${good.number}`, () => openRollback(item.name, good.number), attributes);
+  return number > 0 && button(`Roll back failed release ${number}…`, () => openRollback(item.name), attributes);
 }
 
-export function releasesTab(item, state) {
-  const result = queryReleases(item, state);
-  if (!result) return [];
-  if (!result.length) return [el("p", { class: "none" }, result.loadError ?? "This stack has no recorded releases.")];
+function releasesTab(item, state) {
+  const history = queryReleases(item.name);
+  if (!history) return [];
+  if (!history.length) return [el("p", { class: "none" }, history.loadError ?? "This stack has no recorded releases.")];
+  const targets = queryRollbacks("targets", item, history),
+    started = startedRollbacks.get(item.name);
   return [
-    ...(result.some((each) => each.has_build) ? failedBuild(item, result[0], state) : []),
+    failedBuild(item),
+    started?.number >= history[0].number && section("Output of your rollback", el("pre", {}, started.output)),
+    targets?.loadError && el("p", { class: "none" }, targets.loadError),
     el(
       "ol",
-      { class: "releases" },
-      result.map((entry) => releaseItem(entry, item, state)),
+      { class: "releases", id: "releases" },
+      history.map((entry) => releaseItem(entry, item, state, targets?.numbers?.includes(entry.number))),
     ),
   ];
 }
@@ -152,26 +158,29 @@ function rollbackLink({ rollback_stack: stack }) {
   return choose && api.hasRole("operator") && el("div", { class: "do acts" }, choose);
 }
 
+async function confirmRemoval(name) {
+  const { removed, kept } = await changeStack("plan-remove", { stack: name });
+  const items = (lines) => lines.map((line) => el("li", {}, withInlineCode(line)));
+  const list = (title, lines) => lines.length > 0 && section(title, el("ul", {}, items(lines)));
+  const effects = el("div", { class: "effects" }, list("Removes", removed), list("Keeps", kept));
+  if (!removed.length) return confirm(`Stack ${name} has nothing to remove`, effects);
+  return confirm(`Remove stack ${name}?`, effects, "Remove", () => changeStack("remove", { stack: name }), `Removed ${name}`);
+}
+
+// An application has its own removal, which also deletes its data.
 function editActions({ name, services }) {
-  if (!services.every(api.canEdit)) return [];
-  const confirmRemoval = () =>
-    confirm(
-      `Remove stack ${name}?`,
-      `This removes ${pluralize(services.length, "service")} and the networks, secrets, and configs ` +
-        "that the stack file created. Volumes and retained objects, such as databases, are not removed.",
-      "Remove",
-      () => changeStack("remove", { stack: name }),
-      `Removed ${name}`,
-    );
+  if (!canEditFile(services)) return [];
+  const remove = () => runAction(() => confirmRemoval(name));
   return [
-    canEditFile(services) && el("a", { class: "button", href: `#/new/stack/${encodeURIComponent(name)}` }, "Edit stack"),
-    menu("More actions", button(`Remove ${name}…`, confirmRemoval, { class: "danger" })),
+    el("a", { class: "button", href: `#/new/stack/${encodeURIComponent(name)}` }, "Edit stack"),
+    menu("More actions", button(`Remove ${name}…`, remove, { class: "danger" })),
   ];
 }
 
 extend({
   stackTab: { key: "releases", label: "Releases", isShown: () => api.hasRole("viewer"), live: releasesTab },
   stackActions: rollbackAction,
+  stackSections: failedBuild,
   stackMenu: editActions,
   issueActions: rollbackLink,
   createForm: {

@@ -2,33 +2,24 @@
 
 import { button, byId, el } from "./dom.js";
 import { confirm, toast } from "./dialogs.js";
-import { releases, stack } from "./stack_api.js";
+import { stack } from "./stack_api.js";
 import { checkbox, imageChanges, notes } from "./stack_preview.js";
 
-// An option is offered once the command's output has named its flag.
-const OPTIONS = [
-  ["prune", "--prune", "Remove services that the release doesn't have"],
-  ["drop_settings", "--drop-settings", "Allow dropping settings"],
-  ["restore_volumes", "--restore-volumes", "Return to the volumes of that release"],
-];
-const POLL_MS = 1500;
-// A release in any other state is still active.
-const OUTCOMES = {
-  succeeded: "succeeded",
-  failed: "failed",
-  "rolled back": "failed and was undone",
-  superseded: "was superseded by another change",
+const OPTIONS = {
+  prune: "Remove services that the release doesn't have (--prune)",
+  drop_settings: "Allow dropping settings (--drop-settings)",
+  restore_volumes: "Return to the volumes of that release (--restore-volumes)",
 };
-// The release checks this later, and the dashboard then lists a finding as an issue.
-const UNCHECKED = "warning: debug mode was not checked yet";
 const UNCHANGED = "Database migrations aren't undone. Data and secrets stay as they are.";
+
+// The `output` of the last rollback that this page started, and the `number` of its release, by stack.
+export const startedRollbacks = new Map();
 
 function previewBody(preview) {
   return [
     imageChanges(preview),
     !preview.has_changes && el("p", {}, "This rollback would change no service."),
-    // The title already names the release.
-    notes([...preview.notes.filter((line) => !/^\S+: rolling back to release \d+ /.test(line)), UNCHANGED]),
+    notes([...preview.notes, UNCHANGED]),
     preview.has_changes &&
       el(
         "details",
@@ -39,28 +30,7 @@ function previewBody(preview) {
   ];
 }
 
-// Puts the outcome of a release in the title of the dialog that has `body`, while that is open.
-async function followRelease(name, number, body) {
-  const history = await releases(name).catch(() => []);
-  if (!body.isConnected || !byId("dialog").open) return;
-  const outcome = OUTCOMES[history.find((each) => each.number === number)?.state];
-  if (outcome) byId("dialog-title").textContent = `The rollback of ${name} ${outcome}`;
-  else setTimeout(followRelease, POLL_MS, name, number, body);
-}
-
-// Shows what the rollback reported beyond its preview, such as the copy of a database.
-function reportStart(name, preview, output) {
-  const isNew = (line) => !preview.notes.includes(line) && !line.startsWith(UNCHECKED),
-    added = output.split("\n").filter((line) => /^(warning:|saved) /.test(line) && isNew(line));
-  location.hash = `#/stack/${encodeURIComponent(name)}/releases`;
-  if (!added.length) return toast(`Rolling back ${name}`);
-  const number = preview.follows + 1,
-    body = el("div", {}, notes([...added, `The list of releases has the details, under release ${number}.`]));
-  confirm(`Rolling back ${name}…`, body);
-  byId("dialog-title").setAttribute("aria-live", "polite");
-  followRelease(name, number, body);
-}
-
+// Without `number`, the target is that of `swarmctl stack rollback`.
 export function openRollback(name, number) {
   const dialog = byId("dialog"),
     body = el("div", { class: "effects", role: "status" }),
@@ -76,34 +46,33 @@ export function openRollback(name, number) {
     retry.hidden = step !== "failed";
     for (const input of options.querySelectorAll("input")) input.disabled = step === "busy";
   }
-  function offerOptions(output) {
-    for (const [key, flag, label] of OPTIONS) {
-      if (key in wanted || !output.includes(flag)) continue;
+  function offerOptions(keys) {
+    for (const key of keys.filter((each) => !(each in wanted))) {
       wanted[key] = false;
       const onchange = ({ target }) => {
         wanted[key] = target.checked;
         load();
       };
-      options.append(checkbox(el("input", { type: "checkbox", onchange }), `${label} (${flag})`));
+      options.append(checkbox(el("input", { type: "checkbox", onchange }), OPTIONS[key]));
     }
   }
   function fail({ message }) {
     if (!dialog.open || !body.isConnected) confirm(`The rollback of ${name} reported an error`, el("pre", {}, message));
     show(el("pre", { class: "bad" }, message));
-    offerOptions(message);
     setStep("failed");
   }
   async function load() {
     setStep("busy");
     show(el("p", { class: "faint" }, "Loading preview…"));
     try {
+      offerOptions(await stack("rollback-options", wanted));
+      setStep("busy");
       preview = await stack("plan-rollback", wanted);
     } catch (error) {
       if (dialog.open && body.isConnected) fail(error);
       return;
     }
     show(previewBody(preview));
-    offerOptions(preview.said);
     setStep(preview.has_changes ? "ready" : "idle");
   }
   async function run() {
@@ -111,14 +80,16 @@ export function openRollback(name, number) {
     try {
       const { said } = await stack("rollback", { ...wanted, follows: preview.follows, running: preview.running });
       if (body.isConnected) dialog.close();
-      reportStart(name, preview, said);
+      startedRollbacks.set(name, { number: preview.follows + 1, output: said });
+      location.hash = `#/stack/${encodeURIComponent(name)}/releases`;
+      toast(`Rolling back ${name}`);
     } catch (error) {
       fail(error);
     }
   }
 
   dialog.replaceChildren(
-    el("h2", { id: "dialog-title" }, `Roll back ${name} to release ${number}?`),
+    el("h2", { id: "dialog-title" }, number ? `Roll back ${name} to release ${number}?` : `Roll back ${name}?`),
     body,
     options,
     el(

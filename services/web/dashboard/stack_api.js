@@ -2,7 +2,5 @@
 
 import { request } from "./api.js";
 
-export const releases = (name) => request("GET", `/ui/releases/${encodeURIComponent(name)}`);
-export const release = (name, number) => request("GET", `/ui/releases/${encodeURIComponent(name)}/${number}`);
+export const releasesPath = (name, ...parts) => ["/ui/releases", encodeURIComponent(name), ...parts].join("/");
 export const stack = (verb, body) => request("POST", `/ui/stack/${verb}`, body);
-export const buildLog = (name, number) => request("GET", `/ui/releases/${encodeURIComponent(name)}/${number}/build`);

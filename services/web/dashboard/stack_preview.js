@@ -1,14 +1,8 @@
 // The preview of a stack's deployment or rollback. Image changes come first, then warnings, then the whole plan.
 
 import { el, withInlineCode } from "./dom.js";
-import { parseWarning } from "./format.js";
 
 export const checkbox = (input, text) => el("label", { class: "check wraps" }, input, el("span", {}, text));
-
-const note = (line) =>
-  parseWarning(line)
-    ? el("p", { class: "warn" }, withInlineCode(parseWarning(line)))
-    : el("p", { class: "faint" }, withInlineCode(line));
 
 export const imageChanges = ({ images }) =>
   images.length > 0 &&
@@ -18,7 +12,14 @@ export const imageChanges = ({ images }) =>
     images.map(({ service, text }) => el("li", {}, el("span", { class: "faint" }, `${service} `), el("b", {}, text))),
   );
 
-export const notes = (lines) => lines.filter((line) => line.trim()).map(note);
+// What the command prints alongside its plan, such as warnings.
+export const notes = (lines) =>
+  lines.length > 0 &&
+  el(
+    "div",
+    { class: "reasons effects" },
+    lines.map((line) => el("p", {}, withInlineCode(line))),
+  );
 
 // Returns the changes that a user must accept one by one, because a file can make them by accident.
 export function listConfirmations({ images, defaults, dropped_variables: dropped, has_changes: hasChanges }) {

@@ -14,32 +14,36 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from swarmbus.kit.errors import Conflict, FailedPrecondition
+from swarmbus.kit.errors import Conflict, FailedPrecondition, PermissionDenied
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.changes import list_changes
-from swarmbus.kit.model.releases.partial_releases import list_setting_targets
 from swarmbus.kit.model.releases.records import (
     Release,
     ReleaseState,
     check_is_latest,
     find_current_release,
+    find_last_applied_release,
     get_latest_number,
 )
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.syntax.image_names import format_image, is_in_builtin_registry
 from swarmbus.kit.model.value import Value
+from swarmbus.kit.model.workloads.app_variables import has_app_process
 from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.kit.runtime.tasks import TaskOwner
+from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.releases.core.editable_file import (
     describe_unreadable,
     find_defaulted_variables,
     list_replaced_variables,
     set_images,
 )
+from swarmbus.releases.workflows.deploying.stack_removal import describe_stack_removal
 from swarmbus.releases.workflows.planning import change_text
+from swarmbus.releases.workflows.rollback import rollback_choices
 from swarmbus.spec.json import BadRequest, Json, read_object_strictly
 from swarmbus.web.shell.commands import validate_name
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
@@ -47,7 +51,13 @@ from swarmbus.web.shell.leader_reads import read_from_leader
 from swarmbus.web.shell.role_queue import RoleQueue
 from swarmbus.web.shell.web_part import Route
 
-_TARGET_STATES: Final = frozenset({ReleaseState.SUCCEEDED, ReleaseState.SUPERSEDED})
+_OUTCOMES: Final = {
+    ReleaseState.SUCCEEDED: ("good", "succeeded"),
+    ReleaseState.SUPERSEDED: ("done", "was superseded by another change before it was verified"),
+    ReleaseState.FAILED: ("bad", "failed, and some of its changes remain"),
+    ReleaseState.ROLLED_BACK: ("bad", "failed and was rolled back"),
+}
+"""The icon of each final state, and the text that follows "Release N"."""
 
 
 class _StackRequest(Value):
@@ -71,6 +81,8 @@ class _DeployRequest(_StackRequest):
     file: str = ""
     keep_images: bool = False
     """Whether a service keeps its digest if the file doesn't change its tag."""
+    replaces: bool = False
+    """Whether the user knows that the stack exists."""
 
     @property
     def arguments(self) -> tuple[str, ...]:
@@ -79,12 +91,14 @@ class _DeployRequest(_StackRequest):
 
 
 class _RollbackRequest(_StackRequest):
-    to: int
+    to: int | None = None
+    """None for the rollback that the command chooses."""
     restore_volumes: bool = False
 
     @property
     def arguments(self) -> tuple[str, ...]:
-        return (f"--to={self.to}", *self.flags, *(("--restore-volumes",) if self.restore_volumes else ()), self.stack)
+        target = () if self.to is None else (f"--to={self.to}",)
+        return (*target, *self.flags, *(("--restore-volumes",) if self.restore_volumes else ()), self.stack)
 
 
 async def _parse_request[RequestT: _StackRequest](request: web.Request, kind: type[RequestT]) -> RequestT:
@@ -104,6 +118,21 @@ def _check_follows(wanted: _StackRequest, history: Sequence[Release]) -> None:
         raise FailedPrecondition(error.message) from None
 
 
+def _describe_state(state: ReleaseState) -> Json:
+    standing, outcome = ("wait", f"is {state}…") if state.is_active else _OUTCOMES[state]
+    return {
+        "state": state,
+        "standing": standing,
+        "outcome": outcome,
+        "may_have_errors": state is ReleaseState.ROLLING_BACK or standing in {"bad", "done"},
+        "is_undone": state is ReleaseState.ROLLED_BACK,
+    }
+
+
+def _describe_existing(services: Sequence[Service]) -> str:
+    return "" if not services else "application" if has_app_process(services) else "stack"
+
+
 def _hash_versions(services: Sequence[Service]) -> str:
     versions = sorted((each.id, each.spec_version, each.spec.task.container.image) for each in services)
     return hashlib.sha256(msgspec.msgpack.encode(versions)).hexdigest()
@@ -121,10 +150,14 @@ class StackHandlers:
             ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}", self.get_release),
             ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}/file", self.get_editable_file),
             ("GET", "/ui/releases/{ref}/{number:[0-9]{1,9}}/build", self.get_build_log),
+            ("GET", "/ui/releases/{ref}/targets", self.list_rollback_targets),
+            ("GET", "/ui/releases/{ref}/failure", self.get_undoable_failure),
+            ("POST", "/ui/stack/rollback-options", self.list_rollback_options),
             ("POST", "/ui/stack/plan-rollback", self.preview_rollback),
             ("POST", "/ui/stack/rollback", self.roll_back),
             ("POST", "/ui/stack/plan", self.preview_deploy),
             ("POST", "/ui/stack/deploy", self.deploy),
+            ("POST", "/ui/stack/plan-remove", self.preview_removal),
             ("POST", "/ui/stack/remove", self.remove),
         )
 
@@ -135,11 +168,7 @@ class StackHandlers:
         history = await read_from_leader(client.releases.list(stack))
         history = await client.releases.list(stack, stale=True) if history is None else history
         names = {node.id: node.name for node in await client.nodes.list(stale=True)}
-        current = find_current_release(history)
-        images = {each.name: each.spec.task.container.image for each in await self._list_services(stack, stale=True)}
-        # The current release is a target only after a manual change of an image.
-        is_running = current is not None and all(images.get(name) == image for name, image in current.images.items())
-        targets = list_setting_targets(history)
+        code, last = find_current_release(history), find_last_applied_release(history)
         may_read_builds = self._context.require_caller(request).role is not UserRole.VIEWER
         rows = [
             {
@@ -149,14 +178,13 @@ class StackHandlers:
                 "by": format_actor(each.by, names, each.account),
                 "source": each.source,
                 "commit_message": "" if each.is_partial else each.commit_message,
-                "state": each.state,
+                **_describe_state(each.state),
                 "failed_services": each.failed_services,
                 "has_build": may_read_builds
                 and not each.is_partial
                 and any(map(is_in_builtin_registry, each.images.values())),
-                "is_current": each is current,
-                "is_target": each.number in targets
-                or (each.can_restore and each.state in _TARGET_STATES and not (each is current and is_running)),
+                "is_current": each is last,
+                "has_current_file": each is code,
                 "summary": change_text.summarize_changes(changes, stack),
                 "changes": [change_text.describe_change(change, stack) for change in changes or ()],
                 "images": {name: format_image(image) for name, image in each.images.items() if image},
@@ -164,6 +192,21 @@ class StackHandlers:
             for each, changes in zip(history, list_changes(history), strict=True)
         ]
         return json_response(rows[::-1])
+
+    async def list_rollback_targets(self, request: web.Request) -> web.StreamResponse:
+        self._require_operator(request)
+        history = await self._context.client.releases.list(request.match_info["ref"])
+        return json_response({"numbers": await rollback_choices.list_rollback_targets(self._context.client, history)})
+
+    async def get_undoable_failure(self, request: web.Request) -> web.StreamResponse:
+        self._require_operator(request)
+        history = await self._context.client.releases.list(request.match_info["ref"])
+        return json_response({"number": await rollback_choices.find_undoable_failure(self._context.client, history)})
+
+    async def list_rollback_options(self, request: web.Request) -> web.StreamResponse:
+        self._require_operator(request)
+        wanted, client = await self._parse_rollback(request), self._context.client
+        return json_response(await rollback_choices.list_rollback_options(client, wanted.stack, str(wanted.to or "")))
 
     async def get_release(self, request: web.Request) -> web.StreamResponse:
         """Return a release's errors and stack file. The leader omits what the user may not read."""
@@ -220,6 +263,11 @@ class StackHandlers:
     async def deploy(self, request: web.Request) -> web.StreamResponse:
         """Deploy a stack file, and return when its services are changed. Its release then shows the outcome."""
         wanted = await _parse_request(request, _DeployRequest)
+        self._context.require_write_access(request)
+        if not wanted.replaces and (noun := _describe_existing(await self._list_services(wanted.stack))):
+            raise FailedPrecondition(
+                f"{noun} {wanted.stack} already exists: choose another name, or preview the changes and confirm them"
+            )
         # A local build would run as the node's user, without a sandbox.
         return await self._start_release(request, wanted, ("deploy", "--build=cluster", *wanted.arguments), wanted.file)
 
@@ -235,15 +283,28 @@ class StackHandlers:
             raise BadRequest("a rollback requires the fields follows and running from its preview")
         return await self._start_release(request, wanted, ("rollback", *wanted.arguments))
 
+    async def preview_removal(self, request: web.Request) -> web.StreamResponse:
+        """Return what ``stack rm`` would remove and keep."""
+        self._require_operator(request)
+        stack = (await _parse_request(request, _StackRequest)).stack
+        effects = await describe_stack_removal(Context(self._context.client, CallbackReporter(None)), stack)
+        return json_response(effects._asdict())
+
     async def remove(self, request: web.Request) -> web.StreamResponse:
         """Remove a stack and its objects."""
         with read_object_strictly(await read_json_body(request)) as body:
             arguments = ("stack", "rm", validate_name(body.get_str("stack"), "stack"))
         return await asyncio.shield(self._owner.spawn("remove", self._context.run_command(request, arguments)))
 
+    def _require_operator(self, request: web.Request) -> None:
+        if self._context.require_caller(request).role is UserRole.VIEWER:
+            raise PermissionDenied("viewers cannot change stacks: ask an operator or an admin")
+
     async def _parse_rollback(self, request: web.Request) -> _RollbackRequest:
         self._context.require_write_access(request)
         wanted = await _parse_request(request, _RollbackRequest)
+        if wanted.to is None:
+            return wanted
         if not 0 < wanted.to < 10**9:
             raise BadRequest("the request field to must be the number of a release")
         # The command would read the number of a release that no longer exists as an image's tag.
@@ -271,13 +332,13 @@ class StackHandlers:
             for each in preview.images
         ]
         return {
-            "said": "\n".join((notes, *preview.lines)).strip(),
             "notes": notes.splitlines(),
             "lines": preview.lines,
             "images": images,
             "has_changes": preview.has_changes,
             # A name without a value takes it from the environment of swarmctl, and this command has none.
             "dropped_variables": [name for name in preview.removed_variables if name in file],
+            "existing": _describe_existing(services),
             "follows": get_latest_number(history),
             "running": _hash_versions(services),
         }
@@ -296,6 +357,6 @@ class StackHandlers:
         running = self._context.run_command(request, ("stack", *command, "--detach"), file)
         return await asyncio.shield(self._owner.spawn(command[0], running))
 
-    async def _list_services(self, stack: str, *, stale: bool = False) -> list[Service]:
-        services = await self._context.client.services.list(Filters(labels={STACK_LABEL: stack}), stale=stale)
+    async def _list_services(self, stack: str) -> list[Service]:
+        services = await self._context.client.services.list(Filters(labels={STACK_LABEL: stack}))
         return [each for each in services if not is_one_off(each.spec)]

@@ -67,6 +67,12 @@ def test_overview_shows_application_and_releases_its_changes(shop: Site, browser
         expect_outcome(page, "Scale mail to 1: failed")
         page.get_by_role("link", name="Releases").click()
         expect(page.locator("#panel-release-1")).to_contain_text(MESSAGE)
+        page.goto(f"{shop.address}/#/stack/copy")
+        click(page, "More actions")
+        click(page, "Remove copy…")
+        page.get_by_label("Type its name").fill("copy")
+        click(page, "Delete")
+        expect_outcome(page, "Remove copy: finished")
 
     assert send(shop, "viewer", "/ui/apps/shop")[1]["operation"] is None
     assert send(shop, "admin", "/ui/apps/shop/scale", {"process": "web"})[0] == 400

@@ -628,9 +628,11 @@ BODIES: dict[str, object] = {
     "/networks/create": {"Name": "prod_new"},
     "/volumes/create": {"Name": "prod_new", "ClusterVolumeSpec": {}},
     "/ui/stack/plan": {"stack": "prod", "file": "services: {db: {image: x}}", "prune": True},
-    "/ui/stack/deploy": {"stack": "prod", "file": "services: {db: {image: x}}", "prune": True},
+    "/ui/stack/deploy": {"stack": "prod", "file": "services: {db: {image: x}}", "prune": True, "replaces": True},
     "/ui/stack/plan-rollback": {"stack": "prod", "to": 1},
     "/ui/stack/rollback": {"stack": "prod", "to": 1, "follows": 1, "running": ""},
+    "/ui/stack/rollback-options": {"stack": "prod"},
+    "/ui/stack/plan-remove": {"stack": "prod"},
     "/ui/stack/remove": {"stack": "prod"},
     "/ui/volume/backup": {"volume": f"prod_{MARK}_data", "to": "/nowhere", "schedule": "@daily"},
     "/ui/people": {"name": "eve", "role": "admin", "days": 1},
@@ -759,7 +761,9 @@ def test_operator_role_cannot_see_content_hash_of_system_secret(cluster: StackCl
                 assert marks["plain"].encode() in reply
                 assert marks["smtp"].encode() not in reply
         file = "services: {fp: {image: x, x-driver: fake, deploy: {replicas: 0}}}\nsecrets: {smtp: {content: weak}}"
-        status, text = fetch(cluster, "POST", "/ui/stack/deploy", {"stack": "site", "file": file}, unscoped.token)
+        status, text = fetch(
+            cluster, "POST", "/ui/stack/deploy", {"stack": "site", "file": file, "replaces": True}, unscoped.token
+        )
         assert (status, "only an admin can compare it" in text) == (200, True), text
     finally:
         with cluster.node.client() as admin:
@@ -791,7 +795,7 @@ def test_reserved_names_and_labels_are_denied_through_docker_api_and_dashboard(c
             "configs: {c: {content: x}}\nnetworks: {proxy: {external: true}}\n"
             "secrets: {mail: {external: true, name: site_mail}}"
         )
-        return {"stack": "site", "file": file}
+        return {"stack": "site", "file": file, "replaces": True}
 
     mounted = {"SecretID": key.id, "SecretName": key.name, "File": {"Name": "f", "UID": "0", "GID": "0", "Mode": 256}}
     label, secret, name = "reserved service label", "password for the mail server", "reserved on network proxy"

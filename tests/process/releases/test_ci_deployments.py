@@ -143,7 +143,7 @@ def test_stack_file_over_http_cannot_read_or_run_node_files(
         f"services: {{web: {{build: {tmp_path}}}}}",
     ):
         connection = HTTPConnection(node[1], timeout=scaled(60))
-        body = json.dumps({"stack": "site", "file": file})
+        body = json.dumps({"stack": "site", "file": file, "replaces": True})
         headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
         connection.request("POST", "/ui/stack/deploy", body, headers)
         response = connection.getresponse()

@@ -113,6 +113,8 @@ def test_edited_file_that_crashes_shows_rollback_and_output(site: Site, browser:
         expect(editor).to_have_value(broken)
         page.go_back()
         page.get_by_role("link", name="Edit stack").click()
+        expect(editor).to_have_value(broken)
+        page.get_by_role("button", name="Discard my text").click()
         expect(editor).to_have_value(FILE)
     with site.open(browser, "viewer", "stack/shop/releases") as page:
         expect(page.locator("#panel-release-2")).to_contain_text("rolled back")
@@ -178,6 +180,7 @@ def test_editor_starts_from_running_image_and_list_rolls_back(site: Site, browse
         site.deploy(tmp_path, "mall", file.replace(":-1", ":-5"))
         update.click()
         expect(page.locator(".plan .bad")).to_contain_text("was started in the meantime")
+        expect(page.get_by_label("Deployed now")).to_have_value(re.compile(":-5|shop:5"))
 
         page.goto(f"{site.address}/#/stack/mall/releases")
         page.locator("#panel-changes-2 summary").click()
@@ -222,11 +225,12 @@ def test_failed_release_is_rolled_back_from_its_issue(site: Site, browser: Brows
     assert json.loads(site.get("operator", "/ui/releases/down/1/file")[1])["file"] == ""
     with site.open(browser, "admin", "") as page:
         page.locator('.issues a[href="#/stack/down/releases"]').first.click()
-        expect(page.get_by_role("button", name="Roll back to release 1")).to_be_visible()
-        page.get_by_role("button", name="Roll back to release 1").click()
+        expect(page.get_by_role("button", name="Roll back to this release")).to_have_count(1)
+        page.get_by_role("button", name="Roll back failed release 2").click()
         expect(page.locator("#dialog")).to_contain_text("All changes", timeout=LONG_MS)
         page.get_by_role("button", name="Roll back", exact=True).click(timeout=LONG_MS)
         expect(page.locator("#panel-release-3")).to_contain_text("succeeded", timeout=LONG_MS)
+        expect(page.locator("#body")).to_contain_text("down: rolling back to release 1")
         expect(page.locator("#roll-back-stack")).to_have_count(0)
 
 
@@ -238,10 +242,8 @@ def test_build_logs_are_shown_as_text(site: Site, browser: Browser, tmp_path: Pa
     assert "<b>broken</b>" in site.node.swarmctl("logs", "--build", "built")
     assert "no build log for release 9" in site.node.swarmctl("logs", "--release=9", "built", code=3)
     assert {site.get(role, "/ui/releases/built/1/build")[0] for role in ("", "other", "viewer")} <= {400, 401, 403}
-    with site.open(browser, "admin", "stack/built/releases") as page:
-        for title, text in {
-            "Build log and versions": "<b>compiled</b>",
-            "The last build failed": "<b>broken</b>",
-        }.items():
-            page.get_by_text(title).click()
-            expect(page.get_by_text(text)).to_be_visible()
+    with site.open(browser, "admin", "stack/built") as page:
+        expect(page.locator("#panel-failed-build > pre")).to_contain_text("<b>broken</b>")
+        page.get_by_role("link", name="Releases").click()
+        page.get_by_text("Build log and versions").click()
+        expect(page.get_by_text("<b>compiled</b>")).to_be_visible()

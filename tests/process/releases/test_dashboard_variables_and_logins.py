@@ -69,9 +69,9 @@ def test_edits_become_one_release_whose_rollback_is_shown(cluster: Site, browser
     cluster.deploy(tmp_path, "shop", APP)
     cluster.node.swarmctl("env", "set", "--stable=10ms", "shop", "OLD=hush")
     with cluster.open(browser, "admin", "stack/shop/variables") as page:
-        expect(page.locator("#variable-OLD")).not_to_contain_text("hush")
+        expect(page.locator("#panel-variable-OLD")).not_to_contain_text("hush")
         click(page, "Show OLD")
-        expect(page.locator("#variable-OLD")).to_contain_text("hush")
+        expect(page.locator("#panel-variable-OLD")).to_contain_text("hush")
         click(page, "Remove OLD")
         click(page, "Add…")
         page.get_by_label("Name", exact=True).fill("TEXT")
@@ -87,23 +87,24 @@ def test_edits_become_one_release_whose_rollback_is_shown(cluster: Site, browser
         expect(page.locator("#dialog")).to_contain_text("applies NODE_VERSION")
         check_layout(page, tmp_path / "preview")
         click(page, "Save and restart")
-        expect(page.locator("#variables-release")).to_contain_text("Release 3 succeeded", timeout=LONG_MS)
+        expect(page.locator("#panel-variables-release")).to_contain_text("Release 3 succeeded", timeout=LONG_MS)
         stored = {"A_RATHER_LONG_NAME_OF_A_VARIABLE": "1", "NODE_VERSION": "22", "TEXT": VALUE}
         assert json.loads(cluster.node.swarmctl("env", "ls", "--json", "shop")) == stored
         click(page, "Paste .env…")
         page.get_by_role("textbox", name="Variables").fill("BROKEN=1\nRELEASE_COMMAND=mine")
         click(page, "Add")
         cluster.node.swarmctl("env", "set", "shop", "RELEASE_COMMAND=theirs")
-        click(page, "Review 2 changes…")
-        expect(page.locator("#variables-message")).to_contain_text("Another change affected RELEASE_COMMAND")
+        click(page, "Keep theirs RELEASE_COMMAND")
         click(page, "Review 1 change…")
         click(page, "Save and restart")
-        expect(page.locator("#variables-release")).to_contain_text("5 failed and was rolled back", timeout=LONG_MS)
-        expect(page.locator("#variables-release")).to_contain_text("<b>broken</b>")
-        expect(page.locator("#variable-BROKEN")).to_have_count(0)
+        expect(page.locator("#panel-variables-release")).to_contain_text(
+            "5 failed and was rolled back", timeout=LONG_MS
+        )
+        expect(page.locator("#panel-variables-release")).to_contain_text("<b>broken</b>")
+        expect(page.locator("#panel-variable-BROKEN")).to_contain_text("to add")
         check_layout(page, tmp_path / "rollback")
     with cluster.open(browser, "viewer", "stack/shop/variables") as page:
-        expect(page.locator("#variable-TEXT")).to_be_visible()
+        expect(page.locator("#panel-variable-TEXT")).to_be_visible()
         expect(page.locator("#body button")).to_have_count(0)
 
 

@@ -13,7 +13,7 @@ from swarmbus.dispatcher.core.health.rollback_commands import find_rollback_comm
 from swarmbus.dispatcher.core.releases.control import list_records
 from swarmbus.features.applications.workflows.environment import change_variables
 from swarmbus.features.applications.workflows.promotion import promote_app
-from swarmbus.features.applications.workflows.settings import change_settings, scale_app
+from swarmbus.features.applications.workflows.settings import change_settings, restart_app, scale_app
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.model.apps.app import AppChange, Domain, Maintenance
 from swarmbus.kit.model.releases.records import ReleaseState
@@ -24,6 +24,7 @@ from swarmbus.kit.model.workloads.app_domains import DOMAINS_LABEL, is_in_mainte
 from swarmbus.kit.model.workloads.persistent_paths import build_mount, list_volume_paths
 from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.scaling import parse_service_size
+from swarmbus.releases.workflows.rollback import rollback_choices
 from swarmbus.releases.workflows.rollback.rollback import roll_back_stack
 from swarmbus.spec.stack.file import parse_stack_files
 from tests.shell.applications.test_app_releases import command, deploy, get_ports, process, read_web, set_mode
@@ -61,6 +62,35 @@ def test_deployment_that_was_not_recorded_is_undone_for_each_service(run: Any, m
             await blog.roll_back()
         await blog.client.services.rollback("blog_web")
         assert blog.images() == {"web": first}
+
+    run(test)
+
+
+async def crash_until_outcome(blog: Blog) -> None:
+    """Crash each task of the active release."""
+    version = blog.state.find_service_by_name("blog_web").spec_version
+    while (await blog.outcomes())[-1].is_active:
+        if [each.spec_version for each in blog.swarm.running("blog_web")] == [version]:
+            await blog.crash("web")
+        await asyncio.sleep(0.05)  # sleep: polls the API under test
+
+
+@pytest.mark.parametrize(("change", "failure", "targets"), [("restart", 0, [1]), ("code", 3, [1, 2])])
+def test_only_rollbacks_with_effect_are_offered(run: Any, change: str, failure: int, targets: list[int]) -> None:
+    async def test(blog: Blog) -> None:
+        for image in "v1", "v2":
+            await deploy(blog, process(image), **({"cache": "a"} if image == "v2" else {}))
+        if change == "code":
+            (await blog.start_watched_release(render(web=process("v3"), cache="a"))).cancel()
+        else:
+            await restart_app(command(blog, watch_s=600, wait=False, rolls_back=False), "blog")
+        await crash_until_outcome(blog)
+        history = await blog.client.releases.list("blog")
+        assert history[-1].state is ReleaseState.FAILED
+        assert await rollback_choices.find_undoable_failure(blog.client, history) == failure
+        assert await rollback_choices.list_rollback_targets(blog.client, history) == targets
+        assert await rollback_choices.list_rollback_options(blog.client, "blog", "1") == ["prune"]
+        assert await rollback_choices.list_rollback_options(blog.client, "blog", "2") == []
 
     run(test)
 

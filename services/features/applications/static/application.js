@@ -1,38 +1,21 @@
 // The overview of an application: its address, code, domains, and scale, with the actions of `swarmctl app`.
 
-import { button, el, field } from "./dom.js";
-import { propertyList } from "./components.js";
+import { button, el, field, withInlineCode } from "./dom.js";
+import { propertyList, section } from "./components.js";
+import { runAction } from "./dialogs.js";
 import { formDialog } from "./form_dialog.js";
 import { isDismissed, operationBox } from "./operations.js";
-import { cachedQuery } from "./query_cache.js";
-import { address, requestRender } from "./lists.js";
+import { liveQuery } from "./query_cache.js";
+import { address, menu } from "./lists.js";
 import { hasRole, request } from "./api.js";
 import { formatRelativeTime } from "./format.js";
 import { extend } from "./extensions.js";
 import "./variables.js";
 
-const POLL_MS = 2000;
 const COMMIT_LENGTH = 7;
 const TEXT = { required: true, autocomplete: "off", autocapitalize: "off", spellcheck: "false" };
 const appPath = (name) => `/ui/apps/${encodeURIComponent(name)}`;
-let round = 0,
-  timer = 0;
-
-function refresh() {
-  round += 1;
-  requestRender();
-}
-
-// Each response schedules the next request, which is sent only if the page still renders the application.
-const queryApp = (name) =>
-  cachedQuery(`app ${name}`, round, () => {
-    clearTimeout(timer);
-    return request("GET", appPath(name)).finally(() => {
-      clearTimeout(timer);
-      timer = setTimeout(refresh, POLL_MS);
-    });
-  });
-
+const queryApp = (name) => liveQuery(appPath(name));
 const loadApp = ({ name, services }) => (hasRole("viewer") && services.some((each) => each.is_app) ? queryApp(name) : null);
 const mayChange = (app) => hasRole(app.admin_only ? "admin" : "operator");
 
@@ -41,8 +24,7 @@ const mayChange = (app) => hasRole(app.admin_only ? "admin" : "operator");
 function openAction(app, verb, [heading, label], content, toBody = (values) => values) {
   formDialog(heading, typeof content === "string" ? el("p", {}, content) : content, label, async (values) => {
     await request("POST", `${appPath(app.name)}/${verb}`, toBody(values));
-    location.hash = address("stack", app.name);
-    refresh();
+    location.hash = address(verb === "removal" ? "removal" : "stack", app.name);
   });
 }
 
@@ -88,6 +70,19 @@ function promote(app, others) {
 function share(app) {
   const effect = "Its processes become confined. The stack's operators can then deploy it, and read and change its data.";
   openAction(app, "share", [`Share ${app.name} with its operators?`, "Share"], effect);
+}
+
+const removalLines = (lines) =>
+  el(
+    "ul",
+    { class: "effects" },
+    lines.map((text) => el("li", {}, withInlineCode(text))),
+  );
+
+async function remove(app) {
+  const { lines, data } = await request("GET", `${appPath(app.name)}/removal`);
+  const content = [removalLines(lines), field("Type its name to confirm", el("input", { name: "confirm", ...TEXT }))];
+  openAction(app, "removal", [`Permanently delete ${app.name}?`, "Delete"], content, (values) => ({ ...values, data }));
 }
 
 // -- Rendering
@@ -160,4 +155,40 @@ function appSection(stack, { now }) {
   );
 }
 
-extend({ stackActions: appActions, stackSections: appSection });
+function appMenu(stack) {
+  const app = hasRole("operator") && loadApp(stack)?.app;
+  if (!app || !mayChange(app)) return [];
+  const confirmRemoval = () => runAction(() => remove(app));
+  return menu("More actions", button(`Remove ${app.name}…`, confirmRemoval, { class: "danger" }));
+}
+
+// The progress and the outcome of a removal, which need a panel that outlives the application.
+function removalView({ name }, { now }) {
+  const reply = queryApp(name),
+    { operation } = reply ?? {};
+  if (!reply) return [];
+  if (operation?.arguments[1] !== "rm" || isDismissed(operation)) {
+    const text = `This server reports no removal. To finish one that was interrupted, run \`swarmctl app rm ${name}\`.`;
+    return [el("p", { class: "none" }, withInlineCode(text))];
+  }
+  return [
+    el("ul", {}, operationBox(operation, now)),
+    operation.state === "succeeded" && section("Deleted", removalLines(operation.result.split("\n"))),
+  ];
+}
+
+extend({
+  stackActions: appActions,
+  stackMenu: appMenu,
+  stackSections: appSection,
+  panel: {
+    key: "removal",
+    find: (_state, name) => ({ id: name, name }),
+    parentPage: () => "",
+    status: () => ["", "Removal of the application"],
+    actions: () => [],
+    views: () => ({}),
+    liveViews: { "": removalView },
+    staticViews: {},
+  },
+});

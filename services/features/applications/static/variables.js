@@ -1,37 +1,59 @@
 // The Variables tab of an application. Edits are collected in the page, previewed, and then saved as one release.
-// Values and edits exist only while the tab is open.
+// They stay a draft until that release succeeds.
 
-import { button, el, field, patch, statusIcon } from "./dom.js";
+import { button, el, field, statusIcon } from "./dom.js";
 import { section } from "./components.js";
+import { discardDraft, loadDraft, saveDraft } from "./drafts.js";
 import { formDialog, messageLines } from "./form_dialog.js";
 import { canEdit, hasRole, request } from "./api.js";
-import { parseWarning, pluralize } from "./format.js";
+import { pluralize } from "./format.js";
+import { requestRender } from "./lists.js";
+import { liveQuery } from "./query_cache.js";
+import { queryFailure, queryReleases } from "./releases.js";
 import { extend } from "./extensions.js";
-
-const POLL_MS = 1500;
-// A release in any other state is still active.
-const OUTCOMES = {
-  succeeded: ["good", "succeeded."],
-  "rolled back": ["bad", "failed and was rolled back. The previous variables are restored."],
-  failed: ["bad", "failed. Check the values below, because the release was not completely undone."],
-  superseded: ["warn", "was superseded by another change before it was verified."],
-};
 
 const TEXT = { autocomplete: "off", autocapitalize: "off", spellcheck: "false" };
 const findStored = (tab, name) => tab.list.variables.find((each) => each.name === name);
+const storedValue = (tab, name) => findStored(tab, name)?.value ?? null;
 
-// -- Edits. `tab.edits` maps a name to its new value, or to null for a removal.
+// The state that lasts only while the tab is open.
+const createView = () => ({ revealed: new Set(), message: "", isBusy: false });
+let view = createView();
+addEventListener("hashchange", () => {
+  view = createView();
+  requestRender();
+});
 
+function updateView(changes) {
+  Object.assign(view, changes);
+  requestRender();
+}
+
+// -- Edits. Each has a `name`, a `value`, the `base` value that the user saw, and whether it `isSent` in the draft's
+// `release`. A value is null if the variable isn't set.
+
+const draftKey = (tab) => `variables ${tab.name}`;
+const readDraft = (tab) => loadDraft(draftKey(tab)) ?? { edits: [], release: 0 };
+
+function changeDraft(tab, change) {
+  const draft = readDraft(tab);
+  saveDraft(draftKey(tab), { ...draft, ...change(draft) });
+}
+
+const hasEffect = (tab, { name, value }) => value !== storedValue(tab, name) || findStored(tab, name)?.needs_approval;
+const isConflict = (tab, { name, value, base }) => ![base, value].includes(storedValue(tab, name));
+
+// `tab` is the rendering that the user acted on, so `base` isn't a value that arrived while a dialog was open.
+// Without `value`, this undoes the edit.
 function stage(tab, name, value) {
-  const stored = findStored(tab, name);
-  if (value === (stored?.value ?? null) && !stored?.needs_approval) tab.edits.delete(name);
-  else tab.edits.set(name, value);
-  tab.message = "";
-  render(tab);
+  const edit = { name, value, base: storedValue(tab, name) },
+    added = value !== undefined && hasEffect(tab, edit) ? [edit] : [];
+  changeDraft(tab, ({ edits }) => ({ edits: [...edits.filter((each) => each.name !== name), ...added] }));
+  updateView({ message: "" });
 }
 
 function editVariable(tab, name) {
-  const old = name ? (tab.edits.get(name) ?? findStored(tab, name).value) : "";
+  const old = name ? (tab.edits.get(name)?.value ?? storedValue(tab, name)) : "";
   const value = el("textarea", { rows: 3, ...TEXT }, old),
     shown = value.value; // a text area converts carriage returns to line feeds
   const nameInput = el("input", { name: "name", required: true, pattern: "[A-Za-z_][A-Za-z0-9_.:\\-]*", ...TEXT });
@@ -53,13 +75,13 @@ function paste(tab) {
     const { values, warnings } = await request("POST", "/ui/env-file", { text: text.value });
     if (!Object.keys(values).length) throw new Error("The text has no line of the form NAME=value.");
     for (const [name, value] of Object.entries(values)) stage(tab, name, value);
-    tab.message = warnings.join("\n") || (tab.edits.size ? "" : "The variables already have these values.");
-    render(tab);
+    const isNew = readDraft(tab).edits.length > 0;
+    updateView({ message: warnings.join("\n") || (isNew ? "" : "The variables already have these values.") });
   });
 }
 
 function describeEdit(tab, name) {
-  const value = tab.edits.get(name),
+  const value = tab.edits.get(name)?.value,
     stored = findStored(tab, name);
   if (value === undefined) return "";
   if (value === null) return "remove";
@@ -78,122 +100,94 @@ function previewContent(tab, { restarted, rerun, deferred, notes }) {
     line("Runs again first", rerun),
     line("Restarts", restarted),
     deferred.length > 0 && messageLines(`Only the next \`swarmctl deploy\` applies ${deferred.join(", ")}`),
-    notes.map((note) => messageLines(note, { class: parseWarning(note) ? "warn" : "faint" })),
+    notes.map((note) => messageLines(note, { class: "warn" })),
     el("p", { class: "faint" }, isRelease ? "A change that breaks a working process is rolled back." : "Nothing restarts."),
   ];
 }
 
 async function review(tab) {
-  const edits = [...tab.edits];
+  const edits = [...tab.edits.values()],
+    openedView = view;
   const body = {
     version: tab.list.version,
-    set: Object.fromEntries(edits.filter(([, value]) => value !== null)),
-    unset: edits.filter(([, value]) => value === null).map(([name]) => name),
+    set: Object.fromEntries(edits.filter(({ value }) => value !== null).map(({ name, value }) => [name, value])),
+    unset: edits.filter(({ value }) => value === null).map(({ name }) => name),
   };
-  Object.assign(tab, { isBusy: true, message: "" });
-  render(tab);
+  updateView({ isBusy: true, message: "" });
   try {
     const { effects, preview } = await request("POST", `${tab.path}/preview`, body);
     const verb = effects.restarted.length ? "Save and restart" : "Save";
-    if (tab.isOpen)
+    if (view === openedView)
       formDialog(`Save the variables of ${tab.name}?`, previewContent(tab, effects), verb, () =>
         save(tab, { ...body, preview }),
       );
   } catch (error) {
-    tab.message = error.message;
-    await load(tab);
+    openedView.message = error.message;
   }
-  tab.isBusy = false;
-  render(tab);
+  updateView({ isBusy: false });
 }
 
 async function save(tab, body) {
+  const openedView = view;
   try {
-    const { release: number } = await request("POST", tab.path, body);
-    tab.edits.clear();
-    tab.release = number ? { number, state: "deploying", errors: [] } : null;
-    tab.message = number ? "" : "The variables are saved. No release was recorded.";
+    const { release } = await request("POST", tab.path, body);
+    // The user can close the dialog and edit again during the request.
+    const mark = (edit) => ({ ...edit, isSent: edit.value === tab.edits.get(edit.name)?.value || !hasEffect(tab, edit) });
+    changeDraft(tab, ({ edits }) => ({ release, edits: edits.map(mark).filter((edit) => release || !edit.isSent) }));
+    openedView.message = release ? "" : "The variables are saved. No release was recorded.";
   } catch (error) {
-    tab.message = error.message;
+    openedView.message = error.message;
   }
-  await load(tab);
-  if (isReleasing(tab)) follow(tab);
-}
-
-const isReleasing = ({ release }) => Boolean(release) && !OUTCOMES[release.state];
-
-async function follow(tab) {
-  if (!tab.isOpen) return;
-  const { release } = tab,
-    path = `/ui/releases/${encodeURIComponent(tab.name)}`;
-  try {
-    const { state } = (await request("GET", path)).find((each) => each.number === release.number) ?? release;
-    const { errors } = OUTCOMES[state] ? await request("GET", `${path}/${release.number}`) : release;
-    if (OUTCOMES[state]) await load(tab);
-    Object.assign(release, { state, errors, loadError: "" });
-  } catch (error) {
-    release.loadError = error.message;
-  }
-  render(tab);
-  if (tab.release === release && isReleasing(tab)) setTimeout(follow, POLL_MS, tab);
-}
-
-// Reads the variables. An edit is dropped if its variable has changed, so that it can't overwrite an unseen value.
-async function load(tab) {
-  try {
-    const list = await request("GET", tab.path);
-    const valueIn = ({ variables }, name) => variables.find((each) => each.name === name)?.value;
-    const stale = [...tab.edits.keys()].filter((name) => valueIn(list, name) !== valueIn(tab.list, name));
-    const lost = stale.filter((name) => (valueIn(list, name) ?? null) !== tab.edits.get(name));
-    for (const name of stale) tab.edits.delete(name);
-    if (lost.length) tab.message += `\nAnother change affected ${lost.join(", ")}. Check the new values, and edit again.`;
-    tab.list = list;
-  } catch (error) {
-    tab.message += `\n${error.message}`;
-  }
-  render(tab);
+  requestRender();
 }
 
 // -- Rendering
 
-function releaseStatus({ number, state, errors, loadError }) {
-  const [status, text] = OUTCOMES[state] ?? ["wait", `is ${state}…`];
+function releaseStatus({ name, release, edits }) {
+  const { number, standing, outcome } = release,
+    { errors = [], loadError } = queryFailure(name, release) || {};
+  const kept = release.is_undone && edits.size > 0 && "The previous variables are restored. Your changes are kept below.";
   return el(
     "div",
-    { class: `reasons ${status === "bad" ? "bad" : ""}`, id: "variables-release", role: "status" },
-    el("p", { class: `status ${status}` }, statusIcon(status, ""), el("span", {}, `Release ${number} ${text}`)),
-    loadError && el("p", { class: "faint" }, loadError),
+    { class: `reasons ${standing === "bad" ? "bad" : ""}`, id: "variables-release", role: "status" },
+    el("p", { class: `status ${standing}` }, statusIcon(standing, ""), el("span", {}, `Release ${number} ${outcome}`)),
+    [kept, loadError].map((text) => text && el("p", {}, text)),
     errors.map((error) => el("pre", {}, error)),
   );
 }
 
+const showValue = (value) =>
+  value ? el("pre", {}, value) : el("p", { class: "faint" }, value === null ? "It isn't set." : "The value is empty.");
+
 function variableRow(tab, name) {
-  const stored = findStored(tab, name),
-    edit = describeEdit(tab, name),
-    value = tab.edits.get(name) ?? stored?.value ?? null,
-    isShown = tab.revealed.has(name);
+  const edit = tab.edits.get(name),
+    verb = describeEdit(tab, name),
+    value = edit?.value ?? storedValue(tab, name),
+    hasConflict = Boolean(edit) && isConflict(tab, edit),
+    isShown = view.revealed.has(name);
   const action = (text, run) =>
-    button(
-      text,
-      () => {
-        run();
-        render(tab);
-      },
-      { class: "plain", "aria-label": `${text} ${name}`, disabled: tab.isBusy },
-    );
-  const tag = edit ? `to ${edit}` : stored.needs_approval && "needs an admin's approval";
+    button(text, run, { class: "plain", "aria-label": `${text} ${name}`, disabled: view.isBusy });
+  const toggle = () => updateView({ revealed: view.revealed.symmetricDifference(new Set([name])) });
+  const tag = verb ? `to ${verb}` : findStored(tab, name).needs_approval && "needs an admin's approval";
+  const actions = hasConflict
+    ? [action("Keep mine", () => stage(tab, name, edit.value)), action("Keep theirs", () => stage(tab, name))]
+    : [
+        value !== null && action(isShown ? "Hide" : "Show", toggle),
+        tab.canEdit && verb !== "remove" && action("Edit", () => editVariable(tab, name)),
+        tab.canEdit && (edit ? action("Undo", () => stage(tab, name)) : action("Remove", () => stage(tab, name, null))),
+      ];
+  const versions = hasConflict && [
+    el("p", { class: "warn" }, "Another change affected this variable. Theirs:"),
+    showValue(storedValue(tab, name)),
+    el("p", { class: "warn" }, "Yours:"),
+    showValue(edit.value),
+  ];
   return el(
     "li",
     { class: "row", id: `variable-${name}` },
     el("span", {}, el("b", { class: "name" }, name), " ", tag && el("span", { class: "tag" }, tag)),
-    el(
-      "span",
-      { class: "both-acts" },
-      value !== null && action(isShown ? "Hide" : "Show", () => tab.revealed[isShown ? "delete" : "add"](name)),
-      tab.canEdit && edit !== "remove" && action("Edit", () => editVariable(tab, name)),
-      tab.canEdit && (edit ? action("Undo", () => tab.edits.delete(name)) : action("Remove", () => stage(tab, name, null))),
-    ),
-    isShown && (value ? el("pre", {}, value) : el("p", { class: "faint" }, "The value is empty.")),
+    el("span", { class: "both-acts" }, actions),
+    versions || (isShown && showValue(value)),
   );
 }
 
@@ -211,10 +205,11 @@ function listContent(tab) {
   const { list, edits } = tab,
     names = [...new Set([...list.variables.map((each) => each.name), ...edits.keys()])].sort();
   const discard = () => {
-    edits.clear();
-    render(tab);
+    discardDraft(draftKey(tab));
+    requestRender();
   };
-  const tool = (text, run, attributes) => button(text, run, { disabled: tab.isBusy, ...attributes });
+  const isBlocked = view.isBusy || [...edits.values()].some((edit) => isConflict(tab, edit));
+  const tool = (text, run, attributes) => button(text, run, { disabled: view.isBusy, ...attributes });
   return [
     tab.canEdit &&
       el(
@@ -224,14 +219,14 @@ function listContent(tab) {
         tool("Paste .env…", () => paste(tab)),
         edits.size > 0 && [
           tool("Discard", discard),
-          tool(`Review ${pluralize(edits.size, "change")}…`, () => review(tab), { class: "first" }),
+          tool(`Review ${pluralize(edits.size, "change")}…`, () => review(tab), { class: "first", disabled: isBlocked }),
         ],
       ),
     !tab.canEdit &&
       hasRole("operator") &&
       el("p", { class: "faint" }, "Only admins can change these variables, because the application has an admin-only service."),
     list.outdated.length > 0 &&
-      !isReleasing(tab) &&
+      !tab.isReleasing &&
       messageLines(`Until the next \`swarmctl deploy\`, these processes have other variables: ${list.outdated.join(", ")}`, {
         class: "faint",
       }),
@@ -253,33 +248,27 @@ function listContent(tab) {
   ];
 }
 
-function render(tab) {
-  patch(
-    tab.element,
-    tab.release && releaseStatus(tab.release),
-    tab.message && el("div", { class: "reasons", id: "variables-message", role: "alert" }, messageLines(tab.message.trim())),
-    tab.list && listContent(tab),
-  );
-}
-
-export function variablesTab({ name, services }) {
-  const tab = {
-    name,
-    path: `/ui/variables/${encodeURIComponent(name)}`,
-    element: el("div", { class: "variables" }),
-    canEdit: services.filter((each) => each.is_app).every(canEdit),
-    list: null,
-    edits: new Map(),
-    revealed: new Set(),
-    release: null,
-    message: "",
-    isBusy: false,
-    isOpen: true,
-  };
-  const stop = () => {
-    tab.isOpen = false;
-  };
-  return { element: tab.element, start: () => load(tab), stop };
+function variablesTab({ name, services }) {
+  const path = `/ui/variables/${encodeURIComponent(name)}`,
+    tab = { name, path, list: liveQuery(path), canEdit: services.filter((each) => each.is_app).every(canEdit) };
+  const history = queryReleases(name),
+    { release: number } = readDraft(tab);
+  if (!tab.list?.variables) return [tab.list && el("p", { class: "none", role: "alert" }, tab.list.loadError)];
+  tab.release = history?.find?.((each) => each.number === number);
+  tab.isReleasing = tab.release?.standing === "wait";
+  if (tab.release?.standing === "good") changeDraft(tab, ({ edits }) => ({ edits: edits.filter((edit) => !edit.isSent) }));
+  // An edit without an effect stays in the draft, because a rollback can still undo its value.
+  const pending = readDraft(tab).edits.filter((edit) => hasEffect(tab, edit) && !(edit.isSent && tab.isReleasing));
+  tab.edits = new Map(pending.map((edit) => [edit.name, edit]));
+  return [
+    el(
+      "div",
+      { class: "variables" },
+      tab.release && (tab.release === history[0] || pending.some((edit) => edit.isSent)) && releaseStatus(tab),
+      view.message && el("div", { class: "reasons", id: "variables-message", role: "alert" }, messageLines(view.message)),
+      listContent(tab),
+    ),
+  ];
 }
 
 extend({
@@ -288,6 +277,6 @@ extend({
     after: "logs",
     label: "Variables",
     isShown: ({ services }) => hasRole("viewer") && services.some((entry) => entry.is_app),
-    build: variablesTab,
+    live: variablesTab,
   },
 });

@@ -471,6 +471,11 @@ def find_current_release(history: Sequence[Release]) -> Release | None:
     return next((each for each in full if each.state is not ReleaseState.ROLLED_BACK), None)
 
 
+def find_last_applied_release(history: Sequence[Release]) -> Release | None:
+    """Return the last release that wasn't rolled back, even if it changed only variables or settings."""
+    return next((each for each in reversed(history) if each.state is not ReleaseState.ROLLED_BACK), None)
+
+
 def get_latest_number(history: Sequence[Release]) -> int:
     return history[-1].number if history else 0
 

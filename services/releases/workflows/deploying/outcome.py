@@ -47,9 +47,7 @@ async def describe_failed_release(context: Context, plan: ReleasePlan, status: R
             break
     ready = {each.id for each in await context.client.nodes.list() if is_node_ready(each)}
     history = await context.client.releases.list(plan.stack)
-    is_first = all(step.old is None for step in plan.all_steps) or (
-        bool(history) and not any(map(_has_worked, history))
-    )
+    is_first = all(step.old is None for step in plan.all_steps) or (bool(history) and not any(map(has_worked, history)))
     return list(_describe(plan, status, services, listed, ready, is_first=is_first))
 
 
@@ -62,7 +60,7 @@ def _is_resuming(service: Service, listed: TaskList) -> bool:
     )
 
 
-def _has_worked(release: Release) -> bool:
+def has_worked(release: Release) -> bool:
     return release.can_restore and release.state in {ReleaseState.SUCCEEDED, ReleaseState.SUPERSEDED}
 
 
