@@ -284,7 +284,7 @@ class StackHandlers:
         return await self._start_release(request, wanted, ("rollback", *wanted.arguments))
 
     async def preview_removal(self, request: web.Request) -> web.StreamResponse:
-        """Return what ``stack rm`` would remove and keep."""
+        """Return the objects that ``stack rm`` would remove and keep."""
         self._require_operator(request)
         stack = (await _parse_request(request, _StackRequest)).stack
         effects = await describe_stack_removal(Context(self._context.client, CallbackReporter(None)), stack)

@@ -36,7 +36,7 @@ async def _predict(client: Client, stack: str, to: str, consents: Collection[str
 
 
 async def list_rollback_targets(client: Client, history: Sequence[Release]) -> list[int]:
-    """Return the releases that didn't fail, that the user may restore, and that differ from what runs."""
+    """Return the releases that didn't fail, that the user may restore, and that would change a service."""
     settings = list_setting_targets(history)
     candidates = (each for each in history if each.number in settings or has_worked(each))
     failed = {each.number for each in history if each.state is ReleaseState.FAILED}
