@@ -49,7 +49,6 @@ EXCEPTIONS = {
     "features/volume_backups/task_messages.py": "reads a backup task's report of live database files",
     "features/databases/previous_release.py": "reads the error of a server that an earlier release started",
     "web/dashboard/format.js": "finds the warnings in a command's output",
-    "web/dashboard/rollback.js": "selects lines and flags from a command's output",
     "kit/model/status/short_references.py": "shortens IDs in any printed line, except in commands",
     "web/dashboard/views.js": "drops the verb of a node's issue",
 }
