@@ -53,6 +53,10 @@ class WhyReply(Value):
     """The object's issues and their root causes, as in the list of all issues. A task has those of its service."""
     is_access_change_pending: bool = False
     """Whether some gateways have yet to apply the service's current access controls."""
+    can_roll_back: bool = False
+    """Whether a rollback of the service would undo its last update."""
+    can_roll_back_stack: bool = False
+    """Whether a rollback of the service's stack would do that instead."""
 
     @property
     def failed_task(self) -> str:

@@ -223,5 +223,6 @@ class LogStream(StrEnum):
 
 
 UPDATES_IN_PROGRESS = frozenset({UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED})
+ROLLBACK_STATES = frozenset({UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED})
 FINISHED_UPDATES = frozenset({UpdateState.COMPLETED, UpdateState.ROLLBACK_COMPLETED})
 UNREACHABLE_STATES = frozenset({NodeState.DOWN, NodeState.DISCONNECTED})

@@ -19,6 +19,7 @@ from swarmbus.dispatcher.core.control.filters import list_nodes
 from swarmbus.dispatcher.core.control.networks import with_network_ids
 from swarmbus.dispatcher.core.control.released_ports import track_released_ports
 from swarmbus.dispatcher.core.control.task_list import count_tasks
+from swarmbus.dispatcher.core.health.remedies import with_rollback_verdict
 from swarmbus.features.applications.core import follow_messages as follows
 from swarmbus.kit.bus.api import Bus, Context, Limits, Listener
 from swarmbus.kit.bus.rpc import Table as Methods
@@ -566,12 +567,14 @@ class ControlServer:
         return issues.IssuesReply(issues=self.issues + self.leader_issues)
 
     def _why(self, context: Context, request: diagnosis.WhyRequest) -> diagnosis.WhyReply:
-        return diagnosis.WhyReply(
+        reply = diagnosis.WhyReply(
             noun="service",
             name=request.ref,
             findings=self.findings,
             issues=tuple(each for each in self.issues if each.object_id == request.ref),
         )
+        service = self.state.services.get(ServiceId(request.ref))
+        return reply if service is None else with_rollback_verdict(reply, self.state, service)
 
     async def _open_exec(self, context: Context, request: commands.OpenExec) -> AsyncIterator[commands.ExecOutput]:
         """Serve an exec session that prints a greeting and exits."""

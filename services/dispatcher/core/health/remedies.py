@@ -6,14 +6,19 @@ must choose are placeholders, such as FILE. ``tests/shell/observability/test_why
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from swarmbus.dispatcher.core.base.stack_history import list_stack_releases
 from swarmbus.dispatcher.core.health.health_part import HealthPart
 from swarmbus.dispatcher.core.health.rollback_commands import find_rollback_command
 from swarmbus.kit.features import load_parts
+from swarmbus.kit.messages.diagnosis import WhyReply
 from swarmbus.kit.model.objects import Service, Task, get_stack_name
+from swarmbus.kit.model.ownership import get_owner_id
 from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.security.stored_logins import format_login_command
-from swarmbus.kit.model.states import TaskState
+from swarmbus.kit.model.spec_edits import replace_task
+from swarmbus.kit.model.states import ROLLBACK_STATES, TaskState
 from swarmbus.kit.model.status.exit_causes import suggest_missing_program_fix
 from swarmbus.kit.model.status.reasons import ReasonCode
 from swarmbus.kit.model.status.rejection_remedies import suggest_rejection_fix
@@ -50,13 +55,27 @@ def has_deployments(view: StoreView, service: Service) -> bool:
 
 def format_rollback_command(view: StoreView, service: Service) -> Remedy:
     """Return the command that undoes a service's last update, or an empty remedy if no command does."""
-    if is_retained(service.spec.annotations):
+    previous, update = service.previous_spec, service.update_status
+    if previous is None or is_retained(service.spec.annotations) or get_owner_id(service.spec):
         return NO_REMEDY
     if (command := find_rollback_command(view, service)) is not None:
         return command
     if is_migration(service, view.tasks_of_service(service.id).values()):
         return NO_REMEDY
+    # After a restart, the previous spec is the same version. After a rollback, it is the version that was undone.
+    is_restart = replace_task(previous, force_update=service.spec.task.force_update) == service.spec
+    is_undone = update is not None and update.state in ROLLBACK_STATES
+    return NO_REMEDY if is_restart or is_undone else _format_service_rollback(service)
+
+
+def _format_service_rollback(service: Service) -> Remedy:
     return swarmctl("service rollback", service.name)
+
+
+def with_rollback_verdict(reply: WhyReply, view: StoreView, service: Service) -> WhyReply:
+    command = format_rollback_command(view, service)
+    is_own = command == _format_service_rollback(service)
+    return replace(reply, can_roll_back=is_own, can_roll_back_stack=bool(command) and not is_own)
 
 
 def suggest_registry_login(service: Service, task: Task | None) -> Remedy:

@@ -27,6 +27,7 @@ from swarmbus.dispatcher.core.health.ports import (
     diagnose_published_ports,
 )
 from swarmbus.dispatcher.core.health.rejected_writes import why_write_rejected
+from swarmbus.dispatcher.core.health.remedies import with_rollback_verdict
 from swarmbus.dispatcher.core.health.services import diagnose_service
 from swarmbus.dispatcher.core.health.stored_operations import describe_active_operations
 from swarmbus.dispatcher.core.health.tasks import diagnose_task
@@ -120,6 +121,7 @@ def why(context: IssueContext, ref: str) -> WhyReply:
     notes: tuple[str, ...] = ()
     if isinstance(obj, Service):
         reply = replace(reply, is_access_change_pending=context.is_access_change_pending(obj.id))
+        reply = with_rollback_verdict(reply, view, obj)
         notes = (
             *describe_active_operations(context, subject=obj.name),
             *explain_canary(obj, context.canaries, now),

@@ -15,14 +15,13 @@ import msgspec
 from swarmbus.kit.messages.metrics_history import MetricsMark
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.specs import Replicated
-from swarmbus.kit.model.states import UpdateState
+from swarmbus.kit.model.states import ROLLBACK_STATES
 from swarmbus.kit.model.workloads.scaling import get_canary_status, get_desired_replicas
 
 MARKS_MAX = 100
 """The maximum number of marks of one service. Beyond it, marks that are old and close to another one are removed."""
 RECENT_S = 600.0
 
-_ROLLBACK_STATES = {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED}
 _Row = tuple[float, str, str]
 _decode_rows = msgspec.msgpack.Decoder(list[_Row]).decode
 
@@ -35,7 +34,7 @@ def derive_marks(old: Service | None, new: Service) -> list[MetricsMark]:
 
 def _describe_changes(old: Service, new: Service) -> Iterator[tuple[str, str]]:
     was, canary = get_canary_status(old), get_canary_status(new)
-    is_rollback = new.update_status is not None and new.update_status.state in _ROLLBACK_STATES
+    is_rollback = new.update_status is not None and new.update_status.state in ROLLBACK_STATES
     if new.spec_version != old.spec_version and new.spec.task != old.spec.task:
         if is_rollback or new.spec_version == old.previous_spec_version:
             yield "rollback", f"rolled back to version {new.spec_version}"
