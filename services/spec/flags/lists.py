@@ -44,7 +44,7 @@ def check_port_removals(reading: ErrorCollector, ports: Sequence[PortConfig], fl
 def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse.Namespace) -> ServiceSpec:
     """Return the spec with the additions and removals from the flags applied."""
     ports = parsing.combine_listen_addresses(chain(*reading.parse_each(parsing.ports, flags.publish_add, "--publish")))
-    ports = tuple(_with_existing_certificate(port, spec) for port in ports)
+    ports = tuple(with_existing_certificate(port, spec) for port in ports)
     removed_keys = {
         (port.target_port, port.protocol) for port in reading.parse_each(parsing.port, flags.publish_rm, "--publish-rm")
     }
@@ -69,7 +69,7 @@ def apply_list_flags(reading: ErrorCollector, spec: ServiceSpec, flags: argparse
     )
 
 
-def _with_existing_certificate(port: PortConfig, spec: ServiceSpec) -> PortConfig:
+def with_existing_certificate(port: PortConfig, spec: ServiceSpec) -> PortConfig:
     """Make ``tls=auto`` use the certificate that the service has for a host. HTTPS would fail until another is issued."""
     if not port.ingress.tls_auto or port.ingress.tls_secret:
         return port

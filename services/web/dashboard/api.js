@@ -1,4 +1,4 @@
-// API client. Changes use the Docker API, and everything that it lacks uses the dashboard's own /ui routes. Requests
+// API client. Forms, and everything that the Docker API lacks, use the dashboard's own /ui routes. Requests
 // carry a pasted token, which is stored for this tab, or else a session's token, which all tabs share.
 
 export const TOKEN_KEY = "swarmbus-token";
@@ -19,17 +19,21 @@ export const STOPPED = "The swarmctl dashboard command has stopped. Run it again
 // Strips the gRPC error prefix, which only Docker clients need.
 const stripRpcPrefix = (message) => message.replace(/^rpc error: code = \w+ desc = /, "");
 
-export async function request(method, path, body, token) {
+async function send(method, path, body, token) {
   const payload = body === undefined ? {} : { body: JSON.stringify(body) };
   const type = { "Content-Type": "application/json" };
   const response = await fetch(path, { method, headers: { ...headers(token), ...type }, ...payload }).catch(() => {
     throw new Error(site.is_local ? STOPPED : "The node is not responding. Try again in a moment.");
   });
-  if (method !== "GET") dispatchEvent(new Event("changed"));
   if (!response.ok) throw await readError(response);
   const text = await response.text();
   return text ? JSON.parse(text) : null;
 }
+
+export const request = (method, ...rest) =>
+  send(method, ...rest).finally(() => method !== "GET" && dispatchEvent(new Event("changed")));
+// A preview changes nothing, so the page doesn't read its data again.
+export const preview = (path, body) => send("POST", path, body);
 
 // An error from the cluster's edge or another proxy isn't JSON.
 async function readError(response) {
@@ -125,24 +129,12 @@ export const service = (id) => request("GET", path(id));
 
 // -- Updates: read an object, edit its spec, and write it back with the version that was read
 
-async function updateSpec(url, edit, extraQuery = "") {
+async function updateSpec(url, edit) {
   const item = await request("GET", url);
   edit(item.Spec);
-  await request("POST", `${url}/update?version=${item.Version.Index}${extraQuery}`, item.Spec);
+  await request("POST", `${url}/update?version=${item.Version.Index}`, item.Spec);
 }
 
-export const plan = ({ id }, spec) =>
-  request("POST", `/ui/plan${id ? `?service=${encodeURIComponent(id)}` : ""}`, spec);
-export const saveService = ({ id, version }, spec) =>
-  request("POST", id ? `${path(id)}/update?version=${version}` : "/services/create", spec);
-// An autoscaled service ignores a number of replicas unless it is pinned.
-export const AUTOSCALE_LABEL = "swarmbus.autoscale.";
-export const scale = (id, replicas, isAutoscaled) =>
-  updateSpec(path(id), (spec) => {
-    spec.Mode.Replicated.Replicas = replicas;
-    if (isAutoscaled) spec.Labels[`${AUTOSCALE_LABEL}pinned`] = "true";
-  });
-export const resumeAutoscaling = (id) => updateSpec(path(id), (spec) => delete spec.Labels[`${AUTOSCALE_LABEL}pinned`]);
 // Promotes or aborts an update. The node rejects the request if the version or the step has changed in the meantime.
 export const controlUpdate = ({ id, version, canary }, verb) =>
   request("POST", `/ui/service/${encodeURIComponent(id)}/${verb}`, { version, step: canary?.step ?? 0 });
@@ -150,7 +142,6 @@ export const restart = (id) =>
   updateSpec(path(id), ({ TaskTemplate: template }) => {
     template.ForceUpdate = (template.ForceUpdate ?? 0) + 1;
   });
-export const rollBack = (id) => updateSpec(path(id), () => {}, "&rollback=previous");
 export const remove = (id) => request("DELETE", path(id));
 export const setAvailability = (id, availability) =>
   updateSpec(`/nodes/${id}`, (spec) => {

@@ -2,54 +2,55 @@
 
 import { button, el } from "./dom.js";
 import { requestRender } from "./lists.js";
-import { section } from "./components.js";
+import { liveQuery } from "./query_cache.js";
+import { renderPreview, section } from "./components.js";
 import { confirm, runAction } from "./dialogs.js";
 import { formatDuration, pluralize } from "./format.js";
 import * as api from "./api.js";
 
-// The scale control shows the effect of a change before the user applies it. For an autoscaled service, a number pins
-// the service, which keeps its range and targets.
+// The scale control is a form with one field, and has the same preview as the service's form. For an autoscaled
+// service, a number pins the service, which keeps its range and targets.
 const pendingScale = { id: "", number: 0 };
 export function scaleControl({ id, desired, name, scaling }) {
-  const isEdited = pendingScale.id === id,
-    target = isEdited ? pendingScale.number : desired,
-    delta = target - desired,
-    isAutoscaling = Boolean(scaling) && !scaling.pinned;
+  const isAutoscaling = Boolean(scaling) && !scaling.pinned,
+    isEdited = pendingScale.id === id && (isAutoscaling || pendingScale.number !== desired),
+    target = isEdited ? pendingScale.number : desired;
+  const path = `service/${encodeURIComponent(id)}`,
+    resize = { replicas: String(target) };
+  const fetchPreview = (changes) => api.preview(`/ui/plan/${path}`, { changes });
+  const preview = isEdited && liveQuery(`scale ${id} ${target}`, () => fetchPreview(resize)),
+    problem = preview?.loadError || preview?.problem;
   const step = (by) => () => {
     Object.assign(pendingScale, { id, number: Math.max(0, target + by) });
     requestRender();
   };
-  const apply = (change, successText) => () =>
+  // Pinning the current number and resuming have no preview to show.
+  const apply = (changes, successText, previewed) => () =>
     runAction(async () => {
-      await change();
+      const { version } = previewed || (await fetchPreview(changes));
+      await api.request("POST", `/ui/form/${path}`, { version, changes });
       pendingScale.id = "";
     }, successText);
   const tasks = pluralize(target, "task");
-  const scale = apply(
-    () => api.scale(id, target, Boolean(scaling)),
-    scaling ? `Pinned ${name} at ${tasks}` : `Scaling ${name} to ${tasks}`,
-  );
-  const effects = [
-    delta !== 0 && `${delta > 0 ? "Starts" : "Stops"} ${pluralize(Math.abs(delta), "task")}. `,
-    isEdited && isAutoscaling && "Suspends autoscaling. ",
-    isEdited && isAutoscaling && target === 0 && "Requests won't wake the service. ",
-  ];
+  const scale = apply(resize, scaling ? `Pinned ${name} at ${tasks}` : `Scaling ${name} to ${tasks}`, preview);
+  const disabled = isEdited && (!preview || Boolean(problem)),
+    attributes = { class: isEdited && "first", id: "scale", disabled };
   return el(
     "div",
     { class: "scale" },
     button("−", step(-1), { "aria-label": "Scale down", id: "less" }),
     el("output", { "aria-label": "Tasks" }, String(target)),
     button("+", step(1), { "aria-label": "Scale up", id: "more" }),
-    el("span", { class: "plan", role: "status" }, effects),
-    isAutoscaling
-      ? (isEdited || target > 0) && button(`Pin at ${target}`, scale, { class: isEdited && "first", id: "scale" })
-      : delta !== 0 && button("Apply", scale, { class: "first", id: "scale" }),
+    (isEdited || (isAutoscaling && target > 0)) &&
+      button(isAutoscaling ? `Pin at ${target}` : "Apply", scale, attributes),
     scaling?.pinned &&
-      button(
-        "Resume autoscaling",
-        apply(() => api.resumeAutoscaling(id), `Resumed autoscaling of ${name}`),
-        { id: "resume" },
-      ),
+      button("Resume autoscaling", apply({ sizing: "auto" }, `Resumed autoscaling of ${name}`), { id: "resume" }),
+    el(
+      "div",
+      { class: "plan", role: "status", id: "scale-preview" },
+      preview?.effects && renderPreview({ ...preview, changes: [] }),
+      problem && el("p", { class: "bad" }, problem),
+    ),
   );
 }
 

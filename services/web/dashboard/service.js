@@ -1,17 +1,16 @@
 // The service detail panel: status, diagnostics, tasks or job runs, version history, and actions.
 
-import { button, el, statusIcon } from "./dom.js";
-import { cachedQuery } from "./query_cache.js";
-import { certificateOf, menu, endpoints, shortName, tasksOf, formatUsage } from "./lists.js";
+import { button, el, statusIcon, withInlineCode } from "./dom.js";
+import { cachedQuery, liveQuery } from "./query_cache.js";
+import { address, certificateOf, menu, endpoints, shortName, tasksOf, formatUsage } from "./lists.js";
 import { logs } from "./logs.js";
-import { diffList, propertyList, diagnostics, notes, section, tasks } from "./components.js";
+import { diffList, propertyList, diagnostics, notes, renderPreview, section, tasks } from "./components.js";
 import { runAction, confirm } from "./dialogs.js";
-import { joinCommand } from "./shellwords.js";
 import * as api from "./api.js";
 import { metricsTab } from "./metrics.js";
 import { canarySection, confirmAbort, describeScaling, scaleControl } from "./scaling.js";
 import { timeline } from "./timeline.js";
-import { capitalize, pluralize, formatRelativeTime, formatSchedule, formatDuration } from "./format.js";
+import { capitalize, pluralize, formatRelativeTime, formatSchedule, formatDuration, sentence } from "./format.js";
 
 const { hasRole } = api;
 const NOTES_REFRESH_S = 5;
@@ -133,13 +132,11 @@ function settings(item, state) {
       ? `${published} on every node routes to ${target}${protocol === "tcp" ? "" : ` (${protocol})`}`
       : `${target} (cluster-internal)`,
   );
-  const valueLines = ({ field, after }) =>
-    ["Command", "Arguments"].includes(field) ? [joinCommand(after.split("\n"), true)] : after.split("\n");
   return [
     propertyList(
       ...result
         .filter(({ field }) => !HIDDEN_FIELDS.test(field))
-        .map((entry) => [entry.field, valueLines(entry).map((line) => el("code", {}, line))]),
+        .map(({ field, after }) => [field, after.split("\n").map((line) => el("code", {}, line))]),
       ["Ports", portLines],
       ["Usage", formatUsage(item, state)],
     ),
@@ -164,35 +161,43 @@ function serviceStatus(item, { now: at }) {
 
 function serviceActions(item) {
   if (!hasRole("operator")) return [];
-  const { id, name, schedule, desired } = item;
+  const { id, name, schedule } = item;
   const restartText = schedule ? `Started ${name}` : `Started a rolling restart of ${name}`;
-  const removalText = schedule ? "The job won't run again." : `This stops ${pluralize(desired, "task")}.`;
   return [
     button(schedule ? "Run now" : "Restart", () => runAction(() => api.restart(id), restartText), { id: "restart" }),
     item.updating && !item.canary && button("Abort update…", () => confirmAbort(item), { id: "abort" }),
-    ...(api.canEdit(item) ? editActions(item, removalText) : []),
+    ...(api.canEdit(item) ? editActions(item) : []),
   ];
 }
 
-function editActions(item, removalText) {
-  const { id, name } = item;
+const actionPath = ({ id }, action) => `/ui/service/${encodeURIComponent(id)}/${action}`;
+
+async function confirmRollback(item) {
+  const path = actionPath(item, "rollback"),
+    shown = await api.request("GET", path);
+  const rollBack = () => api.request("POST", path, { version: shown.version });
+  const verb = shown.changes.length > 0 && "Roll back";
+  confirm(`Roll back ${item.name}?`, renderPreview(shown), verb, rollBack, `Rolling back ${item.name}`);
+}
+
+async function confirmRemoval(item) {
+  const { id, name } = item,
+    { problem, effects } = await api.request("GET", actionPath(item, "removal"));
+  if (problem) confirm(`${name} can't be removed here`, withInlineCode(sentence(problem)));
+  else confirm(`Remove ${name}?`, withInlineCode(effects.join(" ")), "Remove", () => api.remove(id), `Removed ${name}`);
+}
+
+function editActions(item) {
+  const id = encodeURIComponent(item.id),
+    { rollback } = liveQuery(`/ui/why/${id}`) ?? {};
+  const showReleases = () => (location.hash = address("stack", item.stack, "releases"));
   return [
-    el("a", { class: "button", href: `#/new/service/${encodeURIComponent(id)}` }, "Edit"),
+    el("a", { class: "button", href: `#/new/service/${id}` }, "Edit"),
     menu(
       "More actions",
-      button("Roll back", () => runAction(() => api.rollBack(id), `Rolling back ${name}`)),
-      button(
-        `Remove ${shortName(item)}…`,
-        () =>
-          confirm(
-            `Remove ${name}?`,
-            `${removalText} Volumes and secrets are not removed.`,
-            "Remove",
-            () => api.remove(id),
-            `Removed ${name}`,
-          ),
-        { class: "danger" },
-      ),
+      rollback === "service" && button("Roll back…", () => runAction(() => confirmRollback(item)), { id: "roll-back" }),
+      rollback === "stack" && button(`Roll back ${item.stack}…`, showReleases, { id: "roll-back-stack" }),
+      button(`Remove ${shortName(item)}…`, () => runAction(() => confirmRemoval(item)), { class: "danger" }),
     ),
   ];
 }

@@ -1,61 +1,95 @@
-// The form that creates or edits a service. The node computes the preview, and only the previewed spec is submitted.
+// The fields of the form that creates or edits a service. web/core/service_form.py reads and applies their values.
 
-import { AUTO, DAYS, NONE, FREQUENCIES, keepUnedited, readScalingLabels, specOf } from "./service_spec.js";
-import { fileOf } from "./service_stack_file.js";
-import { findCheckProblem, readTaskSettings, taskSettingsSections } from "./task_settings.js";
+import { taskSettingsSections } from "./task_settings.js";
 import { field, el } from "./dom.js";
 import {
-  radioGroup,
-  portRow,
-  mount,
-  number,
-  options,
-  pairs,
-  fieldset,
   checkboxGroup,
-  ports,
-  stackField,
-  targetRow,
-  targets,
-  text,
-  variable,
-  variables,
-  volumes,
+  code,
+  datalist,
+  defaultStack,
+  fieldset,
+  number,
+  radioGroup,
+  rowList,
+  select,
   showWhen,
+  stackField,
+  text,
 } from "./fields.js";
+import { DEBOUNCE_MS, openEditor } from "./form_editor.js";
+import { ZONE } from "./format.js";
 import { address } from "./lists.js";
-import { renderPreview } from "./components.js";
 import { toast } from "./dialogs.js";
-import { joinCommand } from "./shellwords.js";
 import * as api from "./api.js";
 import { renderExtensions } from "./extensions.js";
 
-const DEBOUNCE_MS = 350; // delay between the last keystroke and the preview request
-
-// -- Form fields
-
-const DEFAULT_TARGET = { name: "requests", value: "20" };
 const TARGET_METRICS = { requests: "requests in flight", rps: "requests per second", cpu: "CPU", memory: "memory" };
+const FREQUENCIES = { hour: "every hour", day: "every day", week: "every week", cron: "cron expression" };
+const DAYS = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
+const PROTOCOLS = ["tcp", "udp"];
 
-function scalingFields(existing, spec) {
-  const initial = readScalingLabels(spec?.Labels, Boolean(existing?.scaling));
-  const { sizing, min, max, delay, targets: current, canary } = initial,
-    replicas = spec?.Mode.Replicated.Replicas ?? 1;
-  const count = (name, value) => text(name, { type: "number", min: 0, value });
+// -- Rows
+
+const cell = (label, placeholder, list) => text("", { "aria-label": label, placeholder, list });
+const targetRow = () => el("div", {}, cell("Target metric", "requests", "targets"), cell("Target per task", "20"));
+const volumeRow = () => el("div", {}, cell("Volume name", "data", "volumes"), cell("Mount path", "/var/lib/data"));
+const portRow = ([, , protocol = "tcp"]) =>
+  el(
+    "div",
+    { class: "removable" },
+    number("", { "aria-label": "Published port", placeholder: "8080" }),
+    number("", { "aria-label": "Target port", placeholder: "80" }),
+    select(
+      "",
+      [...new Set([...PROTOCOLS, protocol])].map((name) => [name, name.toUpperCase()]),
+      { "aria-label": "Protocol" },
+    ),
+  );
+// A value can span several lines, as in a script or key.
+const variableRow = ([name, value = ""]) =>
+  el(
+    "div",
+    {},
+    cell("Variable name", "NAME"),
+    el("textarea", {
+      "aria-label": `Value of ${name || "the variable"}`,
+      placeholder: "value",
+      rows: Math.min(6, value.split("\n").length),
+      spellcheck: "false",
+    }),
+  );
+
+// -- Sections
+
+function workloadSection(values, existing) {
+  return fieldset(
+    "Workload",
+    !existing &&
+      api.hasRole("admin") && // a native process has host access
+      radioGroup("what", { image: "Container", program: "Native process" }),
+    showWhen("what", "image", field("Image", text("image", { placeholder: "nginx:1.27" }))),
+    showWhen("what", "image", field("Entry point", code("Entry point"), "Optional. Replaces that of the image.")),
+    field(
+      "Command",
+      code("command"),
+      values.what === "program"
+        ? "Use shell syntax."
+        : "Use shell syntax. Optional for containers. A native process gets its port from $PORT.",
+    ),
+    values.what === "program" && values.Arguments && field("Arguments", code("Arguments")),
+    !existing && [field("Name", text("name", { placeholder: "web" })), stackField()],
+  );
+}
+
+function scalingFields({ sizing }) {
+  const count = (name) => text(name, { type: "number", min: 0 }),
+    pinned = sizing === "pinned" && { pinned: "Pinned" };
   return [
-    radioGroup("sizing", sizing, [
-      ["fixed", "Fixed size"],
-      ["auto", "Autoscaling"],
-      ...(sizing === "pinned" ? [["pinned", "Pinned"]] : []),
-    ]),
+    radioGroup("sizing", { fixed: "Fixed size", auto: "Autoscaling", ...pinned }),
     showWhen(
       "sizing",
       "fixed,pinned",
-      field(
-        "Replicas",
-        count("tasks", replicas),
-        "With two or more replicas, the service stays available if a node fails.",
-      ),
+      field("Replicas", count("replicas"), "With two or more replicas, the service stays available if a node fails."),
     ),
     showWhen(
       "sizing",
@@ -63,10 +97,10 @@ function scalingFields(existing, spec) {
       el(
         "div",
         { class: "two" },
-        field("Minimum", count("min", min || 1), "With 0, the service sleeps while it has no load."),
-        field("Maximum", count("max", max || Math.max(replicas, 10))),
+        field("Minimum", count("min"), "With 0, the service sleeps while it has no load."),
+        field("Maximum", count("max")),
       ),
-      pairs("Targets (load per task)", "Add a target", targetRow, sizing === "fixed" ? [DEFAULT_TARGET] : current),
+      rowList("targets", "Targets (load per task)", "Add a target", targetRow),
       el(
         "datalist",
         { id: "targets" },
@@ -75,316 +109,136 @@ function scalingFields(existing, spec) {
       el("small", {}, "For example, requests 20, rps 200, cpu 70%, memory 512m, or SERVICE.METRIC 100."),
       field(
         "Scale-down delay",
-        text("delay", { placeholder: "5m", value: delay }),
+        text("delay", { placeholder: "5m" }),
         "How long the load must stay lower before replicas are removed.",
       ),
     ),
     field(
       "Canary steps",
-      text("canary", { placeholder: "5%,25%:10m,50%:manual", value: canary }),
+      text("canary", { placeholder: "5%,25%:10m,50%:manual" }),
       "Optional. Each update first gets these shares of traffic, and is rolled back if it is worse.",
     ),
   ];
 }
 
-function readScaling(form, { sizing, min, max, delay, canary }) {
-  const list = targets(form),
-    names = list.map(({ name }) => name);
-  if (sizing !== "auto" && Number.isNaN(form.elements.tasks.valueAsNumber))
-    throw new Error("Enter the number of replicas.");
-  if (sizing !== "fixed") {
-    if (!min || !max) throw new Error("Enter the minimum and the maximum number of replicas.");
-    if (list.some(({ name, value }) => !name || !value)) throw new Error("Enter a metric and a value for each target.");
-    if (new Set(names).size < names.length) throw new Error("Enter each target metric only once.");
-  }
-  return { targets: list, delay: delay.trim(), canary: canary.trim() };
-}
+const scheduleFields = () =>
+  el(
+    "div",
+    { class: "two" },
+    field("Schedule", select("often", Object.entries(FREQUENCIES))),
+    showWhen("often", "week", field("Day", select("day", Object.entries(DAYS)))),
+    showWhen("often", "day,week", field("Time", text("time", { type: "time" }))),
+    showWhen("often", "cron", field("Minute, hour, day, month, weekday", text("cron", { class: "code" }))),
+    field("Time zone", text("zone", { placeholder: "UTC", list: "zones" })),
+    datalist("zones", Intl.supportedValuesOf("timeZone")),
+  );
 
-function formSections(existing, spec, state, { networks, nodes }) {
-  const container = spec?.TaskTemplate.ContainerSpec ?? {},
-    isNative = Boolean(spec) && !container.Image;
-  const args = [...(container.Command ?? []), ...(container.Args ?? [])],
-    schedule = spec?.Mode.ReplicatedJob?.Schedule;
-  const names = (noun) => (container[`${noun}s`] ?? []).map((entry) => entry[`${noun}Name`]);
-  // A service can use a secret or config that isn't listed for this user.
-  const choices = (noun, listed) =>
-    [...new Set([...listed.map(({ name }) => name), ...names(noun)])].map((name) => ({ name }));
-  const certificateOptions = [
-    [AUTO, "Automatic (ACME)"],
-    ...state.secrets.map(({ name }) => [name, `From secret ${name}`]),
-    [NONE, "None (HTTP only)"],
+function networkingSection(values, existing, state, networks) {
+  const secrets = new Set([...state.secrets.map(({ name }) => `tls-secret=${name}`), values.certificate]);
+  const certificates = [
+    ["tls=auto", "Automatic (ACME)"],
+    ...[...secrets.difference(new Set(["tls=auto", ""]))].map((option) => [
+      option,
+      option.replace("tls-secret=", "From secret "),
+    ]),
+    ["", "None (HTTP only)"],
   ];
-  const hosts = state.nodes
-    .map((node) => node.addr)
-    .filter((addr, at, every) => addr && every.indexOf(addr) === at)
-    .slice(0, 3)
-    .join(" or ");
-  const life = !existing ? "always" : schedule ? "often" : spec.Mode.ReplicatedJob ? "once" : "always";
-  const oldPorts = spec?.EndpointSpec?.Ports ?? [];
-  const currentPorts = existing?.ports.length
-    ? existing.ports.map(([published, target]) => `${published || ""}:${target}`).join(", ")
-    : "";
-  return [
-    fieldset(
-      "Workload",
-      !existing &&
-        api.hasRole("admin") && // a native process has host access
-        radioGroup("what", "image", [
-          ["image", "Container"],
-          ["program", "Native process"],
-        ]),
-      !isNative &&
-        showWhen("what", "image", field("Image", text("image", { placeholder: "nginx:1.27", value: container.Image }))),
+  const hosts = [...new Set(state.nodes.map((node) => node.addr))].filter(Boolean).slice(0, 3).join(" or ");
+  const ports = existing?.ports.map(([published, target]) => `${published || ""}:${target}`).join(", ");
+  return fieldset(
+    "Networking",
+    radioGroup("reach", {
+      ...(existing && { kept: ports ? `Unchanged (${ports})` : "Unchanged" }),
+      inside: "Internal only",
+      site: "Public domain",
+      port: "Public port",
+    }),
+    showWhen(
+      "reach",
+      "site",
       field(
-        "Command",
-        el("textarea", { name: "command", class: "code", rows: 1, spellcheck: "false" }, joinCommand(args, isNative)),
-        isNative
-          ? "Use shell syntax."
-          : "Use shell syntax. Optional for containers. A native process gets its port from $PORT.",
-      ),
-      !existing && field("Name", text("name", { placeholder: "web" })),
-      !existing && stackField(),
-    ),
-    fieldset(
-      "Mode",
-      !existing &&
-        radioGroup("life", life, [
-          ["always", "Long-running service"],
-          ["often", "Scheduled job"],
-          ["once", "One-time job"],
-        ]),
-      (!existing || spec.Mode.Replicated) && showWhen("life", "always", scalingFields(existing, spec)),
-      (!existing || schedule) &&
-        showWhen(
-          "life",
-          "often",
-          el(
-            "div",
-            { class: "two" },
-            field(
-              "Schedule",
-              el("select", { name: "often" }, options(Object.entries(FREQUENCIES), schedule ? "cron" : "day")),
-            ),
-            showWhen(
-              "often",
-              "week",
-              field(
-                "Day",
-                el(
-                  "select",
-                  { name: "day" },
-                  options(
-                    DAYS.map((day, at) => [String(at), day]),
-                    "0",
-                  ),
-                ),
-              ),
-            ),
-            el("div", { "data-when": "often=day,week" }, field("Time", text("time", { type: "time", value: "03:00" }))),
-            showWhen(
-              "often",
-              "cron",
-              field(
-                "Minute, hour, day, month, weekday",
-                text("cron", { value: schedule?.Cron ?? "30 2 * * mon-fri", class: "code" }),
-              ),
-            ),
-          ),
-        ),
-    ),
-    fieldset(
-      "Networking",
-      radioGroup("reach", existing ? "kept" : "inside", [
-        ...(existing ? [["kept", currentPorts ? `Unchanged (${currentPorts})` : "Unchanged"]] : []),
-        ["inside", "Internal only"],
-        ["site", "Public domain"],
-        ["port", "Public port"],
-      ]),
-      showWhen(
-        "reach",
-        "site",
-        field(
-          "Domain name",
-          text("host", { placeholder: "shop.example.org", inputmode: "url" }),
-          hosts && `Point the domain's DNS record to a node: ${hosts}.`,
-        ),
-        el(
-          "div",
-          { class: "two" },
-          field("Certificate", el("select", { name: "certificate" }, options(certificateOptions, AUTO))),
-          field("Target port", number("inside", { placeholder: "80", value: oldPorts[0]?.TargetPort ?? "" })),
-        ),
-      ),
-      showWhen("reach", "port", pairs("Ports (published and target)", "Add a port", portRow, oldPorts)),
-      !existing &&
-        networks.length > 0 &&
-        field(
-          "Network",
-          el(
-            "select",
-            { name: "network" },
-            options([["", "None"], ...networks.map(({ Id: id, Name: name }) => [id, name])], ""),
-          ),
-          "Services on the same network can reach this service by name.",
-        ),
-    ),
-    fieldset(
-      "Configuration and storage",
-      checkboxGroup("Secrets", "secret", choices("Secret", state.secrets), names("Secret")),
-      checkboxGroup("Configs", "config", choices("Config", state.configs), names("Config")),
-      pairs(
-        "Volumes (persistent storage)",
-        "Add a volume",
-        mount,
-        (container.Mounts ?? []).filter((entry) => entry.Type === "volume" && entry.Source),
+        "Domain name",
+        text("host", { placeholder: "shop.example.org", inputmode: "url" }),
+        hosts && `Point the domain's DNS record to a node: ${hosts}.`,
       ),
       el(
-        "datalist",
-        { id: "volumes" },
-        [...new Set(state.volumes.map(({ name }) => name))].map((name) => el("option", { value: name })),
+        "div",
+        { class: "two" },
+        field("Certificate", select("certificate", certificates)),
+        field("Target port", number("inside", { placeholder: "80" })),
       ),
-      pairs("Environment", "Add a variable", variable, container.Env ?? []),
     ),
-    taskSettingsSections(spec, isNative, nodes),
-  ];
+    showWhen("reach", "port", rowList("ports", "Ports (published and target)", "Add a port", portRow, [0, 1])),
+    !existing &&
+      networks.length > 0 &&
+      field(
+        "Network",
+        select("network", [["", "None"], ...networks.map(({ Name: name }) => [name, name])]),
+        "Services on the same network can reach this service by name.",
+      ),
+  );
 }
 
-function read(form, existing, spec) {
-  const formData = new FormData(form),
-    formValues = Object.fromEntries(formData),
-    { tasks } = form.elements;
-  const isNative = spec ? !spec.TaskTemplate.ContainerSpec.Image : formValues.what === "program";
-  const life =
-    formValues.life ?? (spec.Mode.ReplicatedJob?.Schedule ? "often" : spec.Mode.Replicated ? "always" : "once");
-  return {
-    ...formValues,
-    ...(life === "always" && readScaling(form, formValues)),
-    ...readTaskSettings(form, formValues),
-    life,
-    wasAutoscaled: Boolean(existing?.scaling),
-    what: isNative ? "program" : "image",
-    name: existing?.name ?? formValues.name.trim(),
-    image: formValues.image?.trim() ?? "",
-    host: formValues.host.trim(),
-    tasks: tasks?.valueAsNumber ?? 1,
-    secrets: formData.getAll("secret"),
-    configs: formData.getAll("config"),
-    env: variables(form),
-    volumes: volumes(form),
-    ports: ports(form),
-  };
-}
+const formSections = (values, existing, state, { networks, nodes }) => [
+  workloadSection(values, existing),
+  values.life &&
+    fieldset(
+      "Mode",
+      !existing && radioGroup("life", { always: "Long-running service", often: "Scheduled job", once: "One-time job" }),
+      showWhen("life", "always", scalingFields(values)),
+      showWhen("life", "often", scheduleFields()),
+    ),
+  networkingSection(values, existing, state, networks),
+  fieldset(
+    "Configuration and storage",
+    checkboxGroup("Secrets", "secret:", state.secrets, values),
+    checkboxGroup("Configs", "config:", state.configs, values),
+    rowList("volumes", "Volumes (persistent storage)", "Add a volume", volumeRow, [0, 1]),
+    datalist(
+      "volumes",
+      state.volumes.map(({ name }) => name),
+    ),
+    rowList("env", "Environment", "Add a variable", variableRow),
+  ),
+  taskSettingsSections(values, existing, nodes),
+];
 
-function missingFieldMessage({ what, image, command, name, reach, host }) {
-  if (what === "image" && !image) return "Enter an image.";
+// -- The form
+
+function findMissingField({ what = "image", image, command, name, reach, host }, existing) {
+  if (!existing && what === "image" && !image.trim()) return "Enter an image.";
   if (what === "program" && !command.trim()) return "Enter a command.";
-  if (!name) return "Enter a service name.";
-  return reach === "site" && !host ? "Enter a domain name." : "";
+  if (!existing && !name.trim()) return "Enter a service name.";
+  return reach === "site" && !host.trim() ? "Enter a domain name." : "";
 }
 
-// Hides the fields that belong to unselected options.
-function updateVisibility(form) {
-  const formData = new FormData(form);
-  for (const entry of form.querySelectorAll("[data-when]")) {
-    const [name, values] = entry.dataset.when.split("=");
-    entry.hidden = formData.has(name) && !values.split(",").includes(formData.get(name));
-  }
-}
-
-// -- Preview
-
-function buildForm(existing, service, state, choices) {
-  const spec = service?.Spec,
-    what = { id: existing?.id ?? "", version: service?.Version.Index };
-  const plan = el("div", { role: "status" }),
-    problem = el("p", { class: "bad", role: "alert" }),
-    stackFile = el("pre");
-  const submitButton = el("button", { class: "first", form: "ask", disabled: true }, existing ? "Update" : "Deploy");
-  const form = el("form", { class: "ask", id: "ask", novalidate: true }, formSections(existing, spec, state, choices));
-  const initial = existing && read(form, existing, spec),
-    unedited = existing && specOf(initial, spec, state);
-  let timer = 0,
-    pendingSpec = "",
-    previewedSpec = "";
-
-  const buildSpec = (formValues) => {
-    const { Test: test } = formValues.health;
-    const checkProblem = String(test) !== String(initial?.health.Test) && findCheckProblem(test);
-    if (checkProblem) throw new Error(checkProblem);
-    const edited = specOf(formValues, spec, state);
-    return existing ? keepUnedited(spec, unedited, edited) : edited;
+function buildOptions(existing, state, choices) {
+  const stackFile = el("pre");
+  const build = (values, previewParts, buttons) => {
+    const sections = formSections(values, existing, state, choices),
+      form = el("form", { class: "ask", id: "ask", novalidate: true }, sections);
+    const { image, name } = form.elements;
+    // Suggest a service name based on the image.
+    if (!existing) image.onchange = () => (name.value ||= image.value.trim().split("/").at(-1).split(/[:@]/)[0]);
+    buttons[0].setAttribute("form", "ask");
+    const file = !existing && el("details", {}, el("summary", {}, "Equivalent stack file"), stackFile);
+    const heading = el("h2", {}, "Preview");
+    const aside = el("aside", { class: "plan", "aria-label": "Preview" }, heading, previewParts, buttons, file);
+    return { form, parts: [form, aside] };
   };
-  const loadPreview = async () => {
-    const at = pendingSpec;
-    try {
-      const response = await api.plan(what, JSON.parse(at));
-      if (at !== pendingSpec) return;
-      plan.replaceChildren(...renderPreview(existing ? response : { ...response, changes: [] }));
-      submitButton.disabled = Boolean(existing) && !response.changes.length;
-      previewedSpec = at;
-    } catch (error) {
-      if (at === pendingSpec) problem.textContent = error.message;
-    }
+  return {
+    path: existing ? `service/${encodeURIComponent(existing.id)}` : "service",
+    verb: existing ? "Update" : "Deploy",
+    presets: existing ? undefined : { zone: ZONE, stack: defaultStack() },
+    canRollBack: Boolean(existing),
+    build,
+    findMissing: (fields) => findMissingField(fields, existing),
+    onPreview: (result) => (stackFile.textContent = result?.stack_file ?? ""),
+    onSaved(name, { life }) {
+      toast(`${existing ? "Updating" : "Deploying"} ${name}`);
+      location.hash = existing ? address("service", existing.id) : life ? "#/jobs" : "#/";
+    },
   };
-  const onChange = () => {
-    updateVisibility(form);
-    clearTimeout(timer);
-    problem.textContent = "";
-    try {
-      const formValues = read(form, existing, spec),
-        missingText = missingFieldMessage(formValues);
-      if (!existing) stackFile.textContent = fileOf(formValues);
-      const now = missingText ? "" : JSON.stringify(buildSpec(formValues));
-      if (now === pendingSpec && now) return;
-      pendingSpec = now;
-      submitButton.disabled = true;
-      if (missingText) plan.replaceChildren(el("p", { class: "faint" }, missingText));
-      else timer = setTimeout(loadPreview, DEBOUNCE_MS);
-    } catch (error) {
-      pendingSpec = "";
-      submitButton.disabled = true;
-      plan.replaceChildren();
-      problem.textContent = error.message;
-    }
-  };
-  form.oninput = onChange;
-  form.onclick = (event) => {
-    if (event.target.matches("button")) onChange();
-  };
-  if (!existing) {
-    form.elements.image.onchange = () => {
-      // Suggest a service name based on the image.
-      form.elements.name.value ||= form.elements.image.value.split("/").at(-1).split(/[:@]/)[0];
-      onChange();
-    };
-  }
-  form.onsubmit = async (event) => {
-    event.preventDefault();
-    if (!previewedSpec || previewedSpec !== pendingSpec) return; // submit only the spec that was previewed
-    submitButton.disabled = true;
-    try {
-      const formValues = JSON.parse(previewedSpec);
-      await api.saveService(what, formValues);
-      toast(existing ? `Updating ${existing.name}` : `Deploying ${formValues.Name}`);
-      location.hash = existing ? address("service", existing.id) : formValues.Mode.ReplicatedJob ? "#/jobs" : "#/";
-    } catch (error) {
-      problem.textContent = error.message;
-      submitButton.disabled = false;
-    }
-  };
-  onChange();
-  return [
-    form,
-    el(
-      "aside",
-      { class: "plan", "aria-label": "Preview" },
-      el("h2", {}, "Preview"),
-      plan,
-      problem,
-      submitButton,
-      !existing && el("details", {}, el("summary", {}, "Equivalent stack file"), stackFile),
-    ),
-  ];
 }
 
 export function serviceForm(existing, state) {
@@ -401,9 +255,9 @@ export function serviceForm(existing, state) {
   Promise.all([existing && api.service(existing.id), networks, nodes])
     .then(([service, networks, nodes]) => {
       const notices = service ? renderExtensions("serviceEditNotice", service) : [];
-      return notices.length ? notices : buildForm(existing, service, state, { networks, nodes });
+      if (notices.length) container.replaceChildren(...notices);
+      else openEditor(container, buildOptions(existing, state, { networks, nodes }));
     })
-    .catch((error) => [el("p", { class: "bad" }, error.message)])
-    .then((parts) => container.replaceChildren(...parts));
+    .catch((error) => container.replaceChildren(el("p", { class: "bad" }, error.message)));
   return container;
 }

@@ -9,25 +9,19 @@ from weakref import WeakValueDictionary
 from aiohttp import web
 
 from swarmbus.client.connection import IN_NAME_OF
-from swarmbus.kit.errors import reject
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.logs import LogLine
 from swarmbus.kit.model.ids import TaskId
-from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
 from swarmbus.kit.model.previous_release.finding_text import is_task_group, shorten_finding_subject
-from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.status.status_text import format_status_message
-from swarmbus.kit.model.validation.validate import validate_service_spec
-from swarmbus.spec.docker.from_docker import parse_service_spec
 from swarmbus.spec.json import BadRequest, Json, read_object_strictly
-from swarmbus.web.core.deployed_services import list_revert_warnings
 from swarmbus.web.core.issues import format_issues
-from swarmbus.web.core.spec_changes import build_spec_history, describe_change_effects, diff_service_specs
+from swarmbus.web.core.spec_changes import build_spec_history, diff_service_specs
 from swarmbus.web.core.times import sanitize_timestamp
 from swarmbus.web.shell.context import HandlerContext, get_by_ref, json_response, read_json_body
 from swarmbus.web.shell.dashboard_stream import stream_dashboard_state
+from swarmbus.web.shell.forms import FormHandlers
 from swarmbus.web.shell.leader_reads import read_from_leader
-from swarmbus.web.shell.placement_previews import PlacementPreviews
 from swarmbus.web.shell.registry_logins import RegistryLoginHandlers
 from swarmbus.web.shell.service_panel import ServicePanelHandlers
 from swarmbus.web.shell.services import ServiceHandlers
@@ -47,14 +41,13 @@ class DashboardHandlers:
     def __init__(self, context: HandlerContext, streams: StreamHandlers, services: ServiceHandlers) -> None:
         self._context = context
         self._streams = streams
-        self._services = services
         self._usage_readers: WeakValueDictionary[bytes, UsageReader] = WeakValueDictionary()
         """A usage reader for each connected user.
 
         They are separate so that no user sees another's measurements.
         """
         self._panel = ServicePanelHandlers(context)
-        self._placement = PlacementPreviews(context)
+        self._forms = FormHandlers(context, services)
         self._people = UserHandlers(context)
         self._terminals = TerminalHandlers(context, streams)
 
@@ -71,8 +64,10 @@ class DashboardHandlers:
             ("GET", "/ui/settings/{ref}", self.get_service_settings),
             ("GET", "/ui/metrics/{ref}", self._panel.get_chart_data),
             ("POST", "/ui/service/{ref}/{verb:promote|promote-fully|abort}", self._panel.control_update),
-            ("POST", "/ui/plan", self.preview_service_change),
-            ("POST", "/ui/node/{ref}/plan", self._placement.preview_node_labels),
+            ("GET", "/ui/service/{ref}/rollback", self._panel.preview_rollback),
+            ("POST", "/ui/service/{ref}/rollback", self._panel.roll_back),
+            ("GET", "/ui/service/{ref}/removal", self._panel.preview_removal),
+            *self._forms.routes(),
             ("POST", "/ui/{noun:secret|config}/{ref}", self.rotate_secret_or_config),
             ("GET", "/ui/people", self._people.list),
             ("POST", "/ui/people", self._people.create),
@@ -128,7 +123,16 @@ class DashboardHandlers:
         failed = reply.failed_task
         log_lines = await client.last_log_lines(failed) if failed and self._context.has_write_access(request) else ()
         issues = format_issues(reply.issues, {"services": (), "nodes": (), "volumes": ()})
-        return json_response({"issues": issues, "findings": findings, "last_words": log_lines, "notes": reply.notes})
+        rollback = "service" if reply.can_roll_back else "stack" if reply.can_roll_back_stack else ""
+        return json_response(
+            {
+                "issues": issues,
+                "findings": findings,
+                "last_words": log_lines,
+                "notes": reply.notes,
+                "rollback": rollback,
+            }
+        )
 
     async def logs(self, request: web.Request) -> web.StreamResponse:
         services, tasks = (tuple(request.query.getall(noun, ())) for noun in ("service", "task"))
@@ -176,38 +180,6 @@ class DashboardHandlers:
         service = await get_by_ref("service", request.match_info["ref"], client.services.get)
         names = {node.id: node.description.hostname for node in await client.nodes.list(stale=True)}
         return json_response(build_spec_history(service, (await client.history(service.id)).steps, names))
-
-    async def preview_service_change(self, request: web.Request) -> web.StreamResponse:
-        """Return the changes that a Docker service spec would make and their effects on tasks, without applying it."""
-        client, ref = self._context.client, request.query.get("service", "")
-        service = await get_by_ref("service", ref, client.services.get) if ref else None
-        old = None if service is None else service.spec
-        spec = parse_service_spec(await read_json_body(request), old)
-        reject(validate_service_spec(spec, old))
-        return json_response(
-            {
-                "changes": diff_service_specs(old, spec),
-                "effects": describe_change_effects(service, spec),
-                "warnings": (
-                    *await self._services.get_compatibility_warnings(spec),
-                    *await self._placement.list_service_warnings(request, service, spec),
-                    *list_revert_warnings(old, spec),
-                    *await self._missing_acme_warnings(spec),
-                ),
-            }
-        )
-
-    async def _missing_acme_warnings(self, spec: ServiceSpec) -> tuple[str, ...]:
-        """Return a warning if the service needs an ACME certificate but the cluster has no ACME server and would reject
-        it.
-        """
-        if (
-            not get_acme_hosts_by_secret(spec)
-            or (await self._context.client.clusters.get(stale=True)).spec.acme.directory
-        ):
-            return ()
-        command = "`swarmctl cluster update --acme-directory URL --acme-contact ADDRESS`"
-        return (f"No ACME server is configured for the cluster yet. Set one with {command}.",)
 
     async def get_service_settings(self, request: web.Request) -> web.StreamResponse:
         """Return a service's non-default settings, in the same format as plans and versions."""

@@ -684,7 +684,7 @@ def test_no_http_route_reveals_or_changes_other_stacks(cluster: StackCluster, ro
 def requests_for(method: str, path: str, outside: Outside) -> Iterator[tuple[str, object]]:
     """Yield a route's paths with each outside object substituted, along with bodies that would change it."""
     since = f"?since=1&until={int(time.time())}" if path == "/events" else ""
-    query = {"/ui/logs": "?service=", "/ui/plan": "?service="}.get(path, "")
+    query = "?service=" if path == "/ui/logs" else ""
     if "{noun}" in path:
         for kind in ("secret", "config"):
             yield from requests_for(method, path.replace("{noun}", kind), outside)

@@ -216,6 +216,8 @@ def test_dashboard_allows_changes_after_sign_in_with_token_until_sign_out(
     assert dashboard.service("web").spec.mode == Replicated(replicas=2)
     page.get_by_role("button", name="More actions").click()
     page.get_by_role("button", name="Roll back").click()
+    expect(page.locator("#dialog")).to_contain_text("Starts 3 tasks.")
+    page.get_by_role("button", name="Roll back", exact=True).click()
     expect(page.locator(".status")).to_have_text("5 of 5 running")
     page.get_by_role("button", name="More actions").click()
     page.get_by_role("button", name="Remove web…").click()

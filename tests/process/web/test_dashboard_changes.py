@@ -81,7 +81,7 @@ def test_service_edit_is_previewed_and_appears_in_version_history(dashboard: Das
     expect(plan.locator("ins")).to_have_text(["redis:8", "MODE=<i>fast</i>"])
     assert dashboard.service("cache").spec.task.container == before
     page.get_by_label("Replicas", exact=True).fill("")
-    expect(page.get_by_role("alert").last).to_have_text("Enter the number of replicas.")
+    expect(page.get_by_role("alert").last).to_contain_text("Replicas: is not a whole number")
     page.get_by_label("Replicas", exact=True).fill("2")
     expect(plan).to_contain_text("Stops 1 task.")
     page.get_by_role("button", name="Update").click()
@@ -124,8 +124,9 @@ def test_port_edit_keeps_options_labels_and_other_ports(dashboard: Dashboard, br
         {"swarmbus.ingress.8001.rate": "5"},
     )
     spec = edit("Public domain", {"Domain name": "a.test"}, "a.test")
-    assert spec.endpoint.ports == build_ports(443, 8001)
-    assert {key.rpartition(".")[2] for key in spec.annotations.labels} == {"rate", "host", "tls"}
+    site = parse_port("published=443,target=8001,host=a.test,tls=auto,allow=10.0.0.0/8", "")
+    assert spec.endpoint.ports == (site, build_ports(443, 8001)[1])
+    assert spec.annotations.labels == {"swarmbus.ingress.8001.rate": "5"}
 
 
 def open_new_form(page: Page, label_text: str) -> None:
@@ -147,16 +148,16 @@ def test_dashboard_form_creates_native_process_service_and_shows_equivalent_cli_
     expect(plan).to_contain_text("Enter a command.")
     expect(submit).to_be_disabled()
     command.fill("serve 'a")
-    expect(page.locator(".plan [role=alert]")).to_contain_text("an unclosed quote")
-    command.fill("python3 -m 'http server' $PORT")
     expect(plan).to_contain_text("Enter a service name.")
     page.get_by_label("Name", exact=True).fill("echo")
+    expect(page.locator(".plan [role=alert]")).to_contain_text("No closing quotation")
+    command.fill("python3 -m 'http server' $PORT")
     page.get_by_text("Public port").click()
     page.get_by_label("Published port").fill("8081")
     expect(plan).to_contain_text("Starts a new service with 1 task.")
     expect(plan).to_contain_text("Published on port 8081 of every node.")
     page.get_by_text("Equivalent stack file").click()
-    expect(plan.locator("pre")).to_contain_text("""command: [sh, -c, "python3 -m 'http server' $PORT"]""")
+    expect(plan.locator("pre")).to_contain_text("command: [sh, -c, python3 -m 'http server' $$PORT]")
     submit.click()
     expect(page.locator("h1")).to_have_text("All 3 services are healthy")
     made = dashboard.service("echo").spec

@@ -9,13 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 from playwright.sync_api import Browser, Page, expect
 
 from swarmbus.features.databases.records import MEMBER_LABEL
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.security.users import UserRole
-from swarmbus.kit.model.states import MountType
 from tests.process.releases.test_dashboard_releases import Site
 from tests.support.clients.page_browser import CHROMIUM, PHONE
 from tests.support.hosts.ports import free_remote_api
@@ -35,26 +33,6 @@ FILE = """services:
     deploy: {placement: {constraints: [node.labels.disk==ssd]}, update_config: {monitor: 20ms}}
 volumes: {data: {}}
 """
-ODD = specs.TaskSpec(
-    container=specs.ContainerSpec(
-        image="nginx:1",
-        command=("run",),
-        args=("a\r\nb", ""),
-        env=("A=1\r\n2", "BARE"),
-        hosts=("10.0.0.1 one",),
-        mounts=(
-            specs.Mount(type=MountType.VOLUME, source="files", target="/files", read_only=True),
-            specs.Mount(type=MountType.VOLUME, target="/anonymous"),
-            specs.Mount(type=MountType.TMPFS, target="/tmp", tmpfs_options="exec"),
-        ),
-        health_check=specs.HealthCheck(test=("CMD", "check", "it's", "a\r\nb"), interval_s=1.0005, start_interval_s=2),
-        pids_limit=50,
-    ),
-    resources=specs.ResourceRequirements(limits=specs.Resources(nano_cpus=333333333, memory_bytes=123456789)),
-    placement=specs.Placement(
-        constraints=(" node.role == manager ", "node.id==standby-for-migration"), anti_affinity=("other",), priority=3
-    ),
-)
 
 
 @pytest.fixture(scope="module")
@@ -91,42 +69,14 @@ def assert_fits_phone(page: Page) -> None:
     assert page.evaluate("[...document.querySelectorAll('form')].every((x) => x.scrollWidth <= x.clientWidth)")
 
 
-def test_service_form_changes_only_edited_fields(site: Site, browser: Browser) -> None:
-    with site.node.client() as client:
-        spec = specs.ServiceSpec(annotations=specs.Annotations(name="odd"), task=ODD, mode=specs.Replicated(replicas=0))
-        before = client.services.create(spec)
-        with site.open(browser, "admin", f"service/{before.id}") as page:
-            page.get_by_role("link", name="Edit").click()
-            plan = page.locator(".plan")
-            expect(plan).to_contain_text("No changes.")
-            expand_sections(page)
-            for label, text, error in (
-                ("CPU limit", "0,5", "Use a period"),
-                ("Memory reservation", "512", "Add a unit"),
-                ("Timeout", "5 minutes", "Enter a duration"),
-            ):
-                fill(page, {label: text})
-                expect(plan.get_by_role("alert")).to_contain_text(error)
-                fill(page, {label: page.get_by_label(label).get_attribute("value") or ""})
-            fill(page, {"Memory limit": "1.5g", "Timeout": "1m 30s"})
-            expect(plan.locator("ins")).to_have_count(2)
-            assert_fits_phone(page)
-            page.get_by_role("button", name="Update").click()
-            expect(page.locator("#panel-title")).to_have_text("odd")
-        task = before.spec.task
-        assert task.container.health_check is not None
-        assert client.services.get("odd").spec.task == replace(
-            task,
-            container=replace(task.container, health_check=replace(task.container.health_check, timeout_s=90)),
-            resources=replace(task.resources, limits=replace(task.resources.limits, memory_bytes=3 << 29)),
-        )
-
-
 def test_service_form_creates_native_process_like_its_stack_file(site: Site, browser: Browser, tmp_path: Path) -> None:
     with site.open(browser, "admin", "new") as page:
         page.get_by_text("Native process", exact=True).click()
         fill(page, {"Command": "sleep 1000", "Name": "fresh"})
         expand_sections(page)
+        fill(page, {"CPU limit": "0,5"})
+        expect(page.locator(".plan")).to_contain_text("CPU limit: is not a number of CPUs")
+        fill(page, {"CPU limit": ""})
         page.get_by_label("Check type").select_option("HTTP")
         fill(page, {"Port and path": "example.org/health"})
         expect(page.locator(".plan")).to_contain_text("always connects to the task itself")
@@ -136,6 +86,8 @@ def test_service_form_creates_native_process_like_its_stack_file(site: Site, bro
         expect(page.locator("#constraints option").first).to_have_attribute("value", "node.labels.disk==ssd")
         fill(page, {"Memory reservation": "8 MiB", "CPU reservation": ".01", "Constraint": "node.role==manager"})
         fill(page, {"Label to spread over": "node.labels.disk", "Maximum per node": "2"})
+        expect(page.locator(".plan pre")).to_contain_text("max_replicas_per_node")
+        assert_fits_phone(page)
         text = page.locator(".plan pre").text_content() or ""
         page.get_by_role("button", name="Deploy").click()
         expect(page.locator("#place")).to_contain_text("fresh")
@@ -170,7 +122,11 @@ def test_service_preview_warns_about_placement_and_next_deployment(site: Site, b
 def test_editing_service_of_managed_database_links_to_database(site: Site, browser: Browser) -> None:
     annotations = specs.Annotations(name="orders-archiver", labels={MEMBER_LABEL: "orders"})
     with site.node.client() as client:
-        spec = specs.ServiceSpec(annotations=annotations, task=ODD, mode=specs.Replicated(replicas=0))
+        spec = specs.ServiceSpec(
+            annotations=annotations,
+            task=specs.TaskSpec(container=specs.ContainerSpec(image="a")),
+            mode=specs.Replicated(replicas=0),
+        )
         service = client.services.create(spec)
     with site.open(browser, "admin", f"service/{service.id}") as page:
         page.get_by_role("link", name="Edit").click()
@@ -189,14 +145,17 @@ def test_label_preview_shows_each_user_only_their_services(site: Site) -> None:
                 return error.code, False
 
     node = json.loads(site.get("admin", "/nodes/alpha")[1])
-    change = {"before": node["Spec"]["Labels"], "after": {}}
-    results = [post(role, "/ui/node/alpha/plan", change) for role in ("", "viewer", "other", "admin")]
+    change = {"changes": {"labels": [{"at": 0}]}}
+    results = [post(role, "/ui/plan/node/alpha", change) for role in ("", "viewer", "other", "admin")]
     assert results == [(403, False), (200, True), (400, False), (200, True)]
-    template = {"ContainerSpec": {"Image": "nginx"}, "Placement": {"Constraints": ["node.labels.disk==hdd"]}}
-    spec = {"Name": "blog_web", "TaskTemplate": template}
-    assert [post(role, "/ui/plan", spec, b"No node") for role in ("other", "admin")] == [(200, False), (200, True)]
+    new = {
+        "changes": {"name": "web", "stack": "blog", "image": "a", "constraints": [{"cells": ["node.labels.disk==x"]}]}
+    }
+    assert [post(x, "/ui/plan/service", new, b"No node") for x in ("other", "admin")] == [(200, False), (200, True)]
     for role in ("", "viewer", "other", "operator"):
         assert post(role, f"/nodes/alpha/update?version={node['Version']['Index']}", node["Spec"])[0] == 403
+        version = json.loads(site.get(role, "/ui/form/node/alpha")[1])["version"]
+        assert post(role, "/ui/form/node/alpha", {"version": version, "changes": {}})[0] == 403
 
 
 def test_node_labels_are_previewed_and_concurrent_change_is_rejected(site: Site, browser: Browser) -> None:
@@ -206,8 +165,8 @@ def test_node_labels_are_previewed_and_concurrent_change_is_rejected(site: Site,
         expect(form).to_contain_text("Stops 1 task of shop_db on alpha. The volume shop_data is pinned")
         site.node.swarmctl("node", "update", "--label-add", "rack=1", "alpha")
         save.click()
-        expect(form.get_by_role("alert")).to_contain_text("have changed since you opened them")
-        page.get_by_role("button", name="Reload").click()
+        expect(form.locator(".changes")).to_have_text(["Labelrack=1", "Labeldisk=ssd"])
+        page.get_by_role("button", name="Discard changes").click()
         fill(page, {"Value of rack": "2"})
         page.get_by_role("button", name="Add a label").click()
         page.keyboard.type("zone")

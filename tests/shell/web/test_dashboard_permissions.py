@@ -55,8 +55,9 @@ def test_dashboard_state_includes_sensitive_values_only_with_access_token(addres
 
 
 def test_dashboard_version_history_and_change_previews_require_access_token(address: str) -> None:
-    spec = {"Name": "web", "TaskTemplate": {"Runtime": "process", "ContainerSpec": {"Command": ["serve"]}}}
-    for path, body in (("/ui/versions/web", None), ("/ui/plan?service=web", spec), ("/ui/plan", spec)):
+    edit = {"changes": {"command": "serve"}}
+    reads = ("/ui/versions/web", "/ui/form/service/web", "/ui/service/web/rollback", "/ui/service/web/removal")
+    for path, body in (*((each, None) for each in reads), ("/ui/plan/service/web", edit)):
         status, text = fetch(f"{address}{path}", body)
         assert (status, VALUE in text) == (403, False), path
         assert fetch(f"{address}{path}", body, **TOKEN)[0] == 200, path
@@ -64,8 +65,8 @@ def test_dashboard_version_history_and_change_previews_require_access_token(addr
 
 
 def test_previewing_invalid_spec_returns_error_and_changes_nothing(address: str) -> None:
-    status, text = fetch(f"{address}/ui/plan?service=web", {"Name": "", "TaskTemplate": {}}, **TOKEN)
+    status, text = fetch(f"{address}/ui/plan/service/web", {"changes": {"Memory limit": "1"}}, **TOKEN)
     assert status == 400
-    assert "name" in text
-    assert fetch(f"{address}/ui/plan?service=other", {"Name": "x"}, **TOKEN)[0] == 404
+    assert "too small" in text
+    assert fetch(f"{address}/ui/plan/service/other", {"changes": {}}, **TOKEN)[0] == 404
     assert '"Name":"web"' in fetch(f"{address}/services", **TOKEN)[1]

@@ -10,16 +10,20 @@ from msgspec.structs import replace
 from swarmbus import service_spec
 from swarmbus.kit.messages.control import ObjectEvent, ObjectEvents
 from swarmbus.kit.model.ids import NodeId, SecretId, ServiceId
+from swarmbus.kit.model.ingress_specs import HttpConfig, IngressConfig
 from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.specs import (
     Annotations,
     ContainerSpec,
     CronSchedule,
     EndpointSpec,
     FileTarget,
+    GlobalJob,
     HealthCheck,
     Mount,
     Placement,
+    PortConfig,
     Replicated,
     ReplicatedJob,
     ResourceRequirements,
@@ -32,11 +36,11 @@ from swarmbus.kit.model.specs import (
 from swarmbus.kit.model.states import MountType, UpdateOrder
 from swarmbus.kit.state.tables import Table, encode_object
 from swarmbus.web.core.spec_changes import (
-    BEYOND_DOCKER,
     build_spec_history,
     describe_change_effects,
     diff_service_specs,
 )
+from tests.support.inputs.changed_fields import changed_fields
 
 OLD = service_spec("web", image="web:1", env={"A": "1", "B": "2"}, replicas=3, ports=["8080:80"])
 WEB = Service(id=ServiceId("s"), spec=OLD)
@@ -61,12 +65,28 @@ def with_container(**fields: Any) -> ServiceSpec:
         (with_container(env=("A=1", "B=3", "C=4")), [("Environment", "B=2", "B=3\nC=4")]),
         (with_container(env=("B=2", "A=1")), [("Environment", "A=1\nB=2", "B=2\nA=1")]),
         (replace(OLD, mode=Replicated(replicas=4)), [("Tasks", "3", "4")]),
-        (with_container(stop_grace_period_s=90), [("Stop grace period", "10 s", "90 s")]),
-        (with_task(driver_options={"x": "y"}), [(BEYOND_DOCKER, "", "changed")]),
+        (with_container(stop_grace_period_s=90), [("Stop grace period", "10s", "1m30s")]),
+        (with_task(driver_options={"x": "y"}, force_update=1), [("Driver options", "", "x=y"), ("Restarts", "", "1")]),
     ],
 )
 def test_spec_diff_lists_only_changed_fields(new: ServiceSpec, changes: list[tuple[str, str, str]]) -> None:
     assert [(each["field"], each["before"], each["after"]) for each in diff_service_specs(OLD, new)] == changes
+
+
+def test_spec_diff_lists_every_field_next_to_another_change() -> None:
+    port = PortConfig(target_port=80, ingress=IngressConfig(http=HttpConfig()))
+    secret = SecretReference(secret_id=SecretId("s"), secret_name="key", target=FileTarget(name="key"))
+    parts: list[tuple[Any, Any]] = [
+        (OLD, lambda spec: spec),
+        (port, lambda each: replace(OLD, endpoint=EndpointSpec(ports=(each,)))),
+        (Mount(target="/data"), lambda each: with_container(mounts=(each,))),
+        (secret, lambda each: with_container(secrets=(each,))),
+        (HealthCheck(), lambda each: with_container(health_check=each)),
+        (CronSchedule(cron="@daily"), lambda each: replace(OLD, mode=GlobalJob(schedule=each))),
+    ]
+    for part, build in parts:
+        for path, changed in changed_fields(part, without={"spelled_out"}):
+            assert len(diff_service_specs(build(part), add_labels(build(changed), {"other": "change"}))) > 1, path
 
 
 @pytest.mark.parametrize(
@@ -120,8 +140,8 @@ def test_spec_diff_formats_lists_and_quantities() -> None:
     assert {each["field"]: each["after"] for each in diff_service_specs(OLD, new)} == {
         "Secrets": "key",
         "Mounts": "data at /data",
-        "Limit: cpus": "0.5 CPU",
-        "Limit: memory": "64 MB",
+        "Limit: cpus": "0.5",
+        "Limit: memory": "64MiB",
     }
 
 
