@@ -38,6 +38,7 @@ from swarmbus.dispatcher.core.local_volumes import requests as local_volumes
 from swarmbus.dispatcher.core.local_volumes.problems import find_volume_problems
 from swarmbus.dispatcher.core.local_volumes.warnings import collect_volume_warnings
 from swarmbus.dispatcher.core.permissions.logins import check_login_change
+from swarmbus.dispatcher.core.permissions.permitted_actions import list_permitted_actions
 from swarmbus.dispatcher.core.permissions.users import find_user
 from swarmbus.dispatcher.core.versions.secret_rotation import CONFIGS, SECRETS, PayloadT, SecretOrConfigKind
 from swarmbus.dispatcher.shell.migration import prepare_app_change
@@ -59,6 +60,7 @@ from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
 from swarmbus.kit.messages.leases import GET_LEASE
 from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.messages.permitted_actions import LIST_PERMITTED_ACTIONS
 from swarmbus.kit.model.ids import NetworkId, NodeId, SecretId, ServiceId, TaskId
 from swarmbus.kit.model.objects import (
     Cluster,
@@ -117,6 +119,7 @@ class ControlApi:
         table.on_call(diagnosis.HISTORY, self._get_object_history)
         self._requests.list(diagnosis.WHY, self._diagnose_object)
         self._requests.list(issues.LIST_ISSUES, self._list_issues)
+        self._requests.check(LIST_PERMITTED_ACTIONS, lambda _, user: list_permitted_actions(self._state, user))
         self._requests.read(NODE_USAGE, lambda _: NodeUsageList(nodes=self._requests.leader.list_node_usage()))
 
     async def _list_apps(self, context: Context, request: ListAppsRequest) -> AppList:

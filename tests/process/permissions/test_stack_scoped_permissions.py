@@ -51,6 +51,7 @@ from swarmbus.kit.messages import (
     metrics_history,
     networks,
     node_storage,
+    permitted_actions,
     quotas,
     rebalance,
     registry_logins,
@@ -381,6 +382,7 @@ REQUESTS: dict[str, Callable[[Outside], list[Any]]] = {
         task_reports.TaskReportsRequest(),
         *(task_reports.TaskReportsRequest(services=(ref,)) for ref in outside.refs("service")),
     ],
+    permitted_actions.LIST_PERMITTED_ACTIONS.name: lambda _: [Empty()],
     issues.LIST_ISSUES.name: lambda _: [issues.IssuesRequest()],
     logs.SUBSCRIBE.name: lambda outside: [
         *about("service", lambda r, o: logs.SubscribeLogs(selector=logs.LogSelector(service_ids=(r,))))(outside),

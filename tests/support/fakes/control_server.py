@@ -20,6 +20,9 @@ from swarmbus.dispatcher.core.control.networks import with_network_ids
 from swarmbus.dispatcher.core.control.released_ports import track_released_ports
 from swarmbus.dispatcher.core.control.task_list import count_tasks
 from swarmbus.dispatcher.core.health.remedies import with_rollback_verdict
+from swarmbus.dispatcher.core.permissions.permitted_actions import list_permitted_actions
+from swarmbus.dispatcher.core.permissions.users import find_user
+from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
 from swarmbus.features.applications.core import follow_messages as follows
 from swarmbus.kit.bus.api import Bus, Context, Limits, Listener
 from swarmbus.kit.bus.rpc import Table as Methods
@@ -53,6 +56,7 @@ from swarmbus.kit.messages.host_usage import NODE_USAGE, NodeUsageList
 from swarmbus.kit.messages.images import RESOLVE, RegistryImage, ResolveImage
 from swarmbus.kit.messages.method import USER, Call, Empty
 from swarmbus.kit.messages.metrics_history import METRICS, MetricsReply, ServiceMetrics
+from swarmbus.kit.messages.permitted_actions import LIST_PERMITTED_ACTIONS, PermittedActions
 from swarmbus.kit.messages.quotas import CHECK_QUOTAS, CheckQuotasReply
 from swarmbus.kit.messages.registry_logins import LIST_LOGINS, LoginList
 from swarmbus.kit.messages.stored_operations import LIST_OPERATIONS, OperationList
@@ -183,6 +187,7 @@ class ControlServer:
         self.register(table, control.REMOVE_TASK, self._remove_task)
         self.register(table, control.VERSION, self._version)
         self.register(table, control.WHOAMI, self._whoami)
+        self.register(table, LIST_PERMITTED_ACTIONS, self._list_permitted_actions)
         self.register(table, sign_ins.LIST_SESSIONS, lambda *_: sign_ins.SessionList())
         self.register(
             table,
@@ -404,6 +409,10 @@ class ControlServer:
             if user.token_digest == context.caller.public_key:
                 return control.CallerInfo(name=user.name, role=user.role, stacks=user.stacks, ends_at=user.ends_at)
         raise Unauthenticated("no user in this cluster has your key")
+
+    def _list_permitted_actions(self, context: Context, request: Empty) -> PermittedActions:
+        user = find_user(self.state, f"uid:{self._whoami(context, request).name}")
+        return run_to_completion(list_permitted_actions(self.state, user))
 
     def _get_node(self, context: Context, request: control.GetRequest) -> control.NodeReply:
         return control.NodeReply(node=self._node_of(request.ref))

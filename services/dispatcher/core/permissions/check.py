@@ -295,13 +295,17 @@ class PermissionCheck:
     def _scope(self) -> StackIsolation | None:
         return StackIsolation(self._user, self._state) if self._user is not None and self._user.stacks else None
 
+    @cached_property
+    def _unshared_apps(self) -> list[str]:
+        return list_unshared_apps(self._state.services.values())
+
     def _deny_first(self, user: User, reasons: Iterator[str], subject: Object | None) -> None:
         if not (reason := next(filter(None, reasons), "")):
             return
         remedy = "ask an admin"
         if isinstance(subject, Service | Secret | Config) and not is_retained(subject.spec.annotations):
             stack = get_stack_name(subject)
-            if stack in list_unshared_apps(self._state.services.values()):
+            if stack in self._unshared_apps:
                 remedy += f" to run {format_share_command(stack)}"
         raise PermissionDenied(f"{reason}: {user.name} is an operator, {remedy}")
 

@@ -37,6 +37,7 @@ from swarmbus.kit.messages import (
     metrics_history,
     networks,
     node_storage,
+    permitted_actions,
     quotas,
     rebalance,
     registry_logins,
@@ -467,6 +468,7 @@ RULES: dict[str, StackAccessRule | None] = {
     stored_operations.CANCEL_OPERATION.name: _OPEN,
     stored_operations.REPORT_OPERATION.name: None,
     # Rules for all other methods.
+    permitted_actions.LIST_PERMITTED_ACTIONS.name: _OPEN,  # The leader lists only objects that the user may change.
     images.RESOLVE.name: _OPEN,
     images.OPEN_STACK_STORE.name: _OPEN,
     idempotency.OUTCOME.name: _OPEN,
