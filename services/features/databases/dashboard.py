@@ -15,6 +15,7 @@ from aiohttp import web
 from swarmbus.features.databases.records import HISTORY_DAYS
 from swarmbus.features.databases.runtimes.catalog import ENGINE_VERSIONS
 from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, PermissionDenied, Unavailable
+from swarmbus.kit.messages.permitted_actions import PermittedActions
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.runtime.tasks import TaskOwner
 from swarmbus.operations.context import CallbackReporter, Context, ProgressReporter
@@ -22,6 +23,7 @@ from swarmbus.spec.json import BadRequest, read_object_strictly
 from swarmbus.web.shell.background_commands import BackgroundCommands, CommandRequest
 from swarmbus.web.shell.commands import validate_name
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
+from swarmbus.web.shell.leader_reads import fetch_permitted_actions
 from swarmbus.web.shell.web_part import Route, WebPart
 
 STATUS_TIMEOUT_S: Final = 8.0
@@ -38,22 +40,25 @@ class DatabaseHandlers:
         return Context(self._context.client, output or CallbackReporter(None), self._context.clock)
 
     async def list(self, request: web.Request) -> web.StreamResponse:
-        """Return the output of ``db ls --json``, or null if that is unknown, and the caller's operations."""
+        """Return a row for each database, or null if they are unknown, and the caller's operations."""
+        from swarmbus.features.databases.workflows.rows import build_row  # noqa: PLC0415 - see the module's docstring
         from swarmbus.features.databases.workflows.status import fetch_statuses  # noqa: PLC0415 - see the module's docstring
 
         self._context.require_write_access(request, "databases")
         caller, context = self._context.require_caller(request), self._create_workflow_context()
-        operations, statuses, problem = self._commands.list(caller), None, ""
+        operations, rows, problem = self._commands.list(caller), None, ""
         try:
             async with asyncio.timeout(STATUS_TIMEOUT_S):
                 # Read these first, so that the databases are never older than an outcome.
                 stored = [each for each in await context.client.operations.list() if each.kind in _LISTED_KINDS]
                 operations = self._commands.list(caller, stored)
                 statuses = await fetch_statuses(context)
+                permitted = await fetch_permitted_actions(context.client, caller) if statuses else PermittedActions()
+                rows = [build_row(status, statuses, permitted) for status in statuses]
         except (TimeoutError, Unavailable, DeadlineExceeded, FailedPrecondition) as error:
             problem = str(error) or "the cluster's leader is not responding"
         defaults = {"engines": _ENGINES, "history_days": HISTORY_DAYS}
-        return json_response({"databases": statuses, "problem": problem, "operations": operations, **defaults})
+        return json_response({"databases": rows, "problem": problem, "operations": operations, **defaults})
 
     async def reveal_url(self, request: web.Request) -> web.StreamResponse:
         """Return the output of ``db url``. The gateway decides whether the user can read it in the server's task."""

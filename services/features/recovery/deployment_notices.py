@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarmbus.features.recovery.records import Mode
-from swarmbus.features.recovery.workflows.report import ENABLE_COMMAND, fetch_report
+from swarmbus.features.recovery.records import ENABLE_COMMAND, Mode
+from swarmbus.features.recovery.workflows.report import fetch_report
 from swarmbus.features.volume_backups.system_tasks import Backup
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts

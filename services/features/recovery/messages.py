@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
+
 from swarmbus.features.recovery.records import Status
 from swarmbus.kit.messages.method import MANAGERS, Empty, Owner, declare_leader_call
 from swarmbus.kit.messages.runner import JobRequest, declare_job_call
@@ -39,6 +41,14 @@ class KitSecrets(Value):
     """The values of the requested secrets that exist, by name. The value of an external secret is empty."""
 
 
+class CopyState(StrEnum):
+    CURRENT = "current"
+    COPYING = "copying"
+    HAS_GAP = "has a gap"
+    FAILING = "failing"
+    NOT_COVERED = "not covered"
+
+
 class BackedUpItem(Value):
     """The copy of the state, the images, a volume, or a database."""
 
@@ -59,6 +69,13 @@ class BackedUpItem(Value):
     @property
     def is_failing(self) -> bool:
         return bool(self.problem) and not self.is_warning
+
+    @property
+    def state(self) -> CopyState:
+        """The state while backups are enabled."""
+        if self.problem:
+            return CopyState.HAS_GAP if self.is_warning else CopyState.FAILING
+        return CopyState.COPYING if self.is_copying else CopyState.CURRENT
 
     @property
     def title(self) -> str:

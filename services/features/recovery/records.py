@@ -74,6 +74,16 @@ class Settings(ClusterLocation):
     """Identifies the destination and credentials in the user's kit. See ``derive_kit_digest``."""
 
 
+ENABLE_COMMAND: Final = "swarmctl backup enable s3://HOST/BUCKET --kit ~/recovery.kit"
+INACTIVE_MODES: Final[dict[str, tuple[str, str]]] = {
+    Mode.DISABLED: ("cluster backups are not enabled", f"run `{ENABLE_COMMAND}`"),
+    Mode.RECOVERING: ("cluster backups start when `swarmctl backup recover` has finished", ""),
+    Mode.REHEARSAL: ("this cluster is a rehearsal, so it writes no backups", ""),
+    Mode.RESTORED: ("cluster backups are paused after a restore", "run `swarmctl backup enable --kit FILE`"),
+}
+"""The reason and the remedy for each mode that writes no backups."""
+
+
 class UploadStatus(Value):
     as_of: float = 0.0
     """The time of the content of the last upload, or 0 before the first. It counts as current unless it is failing."""

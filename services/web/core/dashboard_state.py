@@ -18,12 +18,13 @@ from swarmbus.kit.model.liveness import is_leader_node
 from swarmbus.kit.model.networking.ingress import effective_port
 from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_spec_stack
 from swarmbus.kit.model.published_addresses import list_published_addresses
-from swarmbus.kit.model.security.host_access import service_host_access
-from swarmbus.kit.model.specs import PortConfig, Resources, get_argv, is_job
+from swarmbus.kit.model.releases.records import Release
+from swarmbus.kit.model.specs import PortConfig, Replicated, Resources, get_argv, is_job
 from swarmbus.kit.model.states import Reachability, TaskState
 from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_node, summarize_service
 from swarmbus.kit.model.status.short_references import shorten_references
+from swarmbus.kit.model.status.stack_status import STOPPED
 from swarmbus.kit.model.status.status_reasons import get_task_reason
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.image_names import format_image
@@ -31,11 +32,13 @@ from swarmbus.kit.model.text import truncate
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.kit.model.workloads.canary import can_abort_update, is_canary_task
 from swarmbus.kit.model.workloads.completion import Completion, get_completion, has_exited_as_planned
+from swarmbus.kit.model.workloads.scaling import get_desired_replicas, is_asleep
 from swarmbus.kit.model.workloads.system_tasks import is_supporting_service
 from swarmbus.spec.json import Json
 from swarmbus.web.core import jobs, scaling_view, storage_view
 from swarmbus.web.core.activity_feed import summarize_reason
-from swarmbus.web.core.issues import build_headline, list_dashboard_issues
+from swarmbus.web.core.issues import build_headline, list_dashboard_issues, rate_pages
+from swarmbus.web.core.stack_view import build_stack_rows
 from swarmbus.web.core.times import sanitize_timestamp
 from swarmbus.web.core.to_docker import get_service_mode_name, get_task_state_name
 
@@ -54,11 +57,13 @@ def build_dashboard_state(
     now: float,
     issues: Sequence[Issue] = (),
     data: storage_view.StorageObjects = storage_view.NO_STORAGE,
+    releases: Mapping[str, Release] = {},
     show_arguments: bool = True,
 ) -> Json:
     """Return the dashboard state, with the least healthy objects first.
 
     Only ``issues`` make an object unhealthy. Without ``show_arguments``, command arguments are omitted.
+    ``releases`` has the newest release of each stack.
     """
     all_nodes = tuple(nodes)
     owners = {service.id: service for service in services}
@@ -107,16 +112,14 @@ def build_dashboard_state(
     }
     for each in parts["services"]:
         each["links"] = _list_port_links(owners[each["id"]], all_nodes)
-    reach = {each["id"]: each["reach"] for each in parts["services"]}
-    for task, each in zip(visible, rows, strict=True):
-        each["reach"] = reach.get(task.service_id, "")
     parts["data"] = _data_problems_to_json(data)
     is_unsteady = any(health_summary.has_recently_restarted(task, now) for task in visible)
     state = {**parts, "unsteady": is_unsteady, "tasks": rows}
     state |= storage_view.build_storage_view(data, tuple(owners.values()), parts["services"], names, issues)
     state["needs"] = list_dashboard_issues(issues, state)
     state["next"] = jobs.list_upcoming_runs(state["services"], state["volumes"])
-    return {**state, "verdict": build_headline(state)}
+    state["stacks"] = build_stack_rows(state, owners, counts, issues, releases)
+    return {**state, "verdict": build_headline(state), "pages": rate_pages(state)}
 
 
 def _data_problems_to_json(data: storage_view.StorageObjects) -> list[Json]:
@@ -220,6 +223,9 @@ def _service_to_json(
         health, why = health_summary.GOOD, rest
     elif starting and not issues:
         health, why = health_summary.WAIT, why or next(filter(None, starting), "")
+    is_stopped = isinstance(spec.mode, Replicated) and not get_desired_replicas(service) and not is_asleep(service)
+    if is_stopped and health == health_summary.GOOD:
+        health, why = health_summary.DONE, STOPPED
     return {
         "id": service.id,
         "name": spec.annotations.name,
@@ -245,7 +251,6 @@ def _service_to_json(
         "canary": scaling_view.summarize_canary(service, status),
         "version": service.spec_version,
         "changed": service.meta.version,
-        "reach": service_host_access(service),
         "is_app": is_app_process(spec),
     }
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN
-from swarmbus.kit.model.status.issues import Issue, order_by_cause
+from swarmbus.kit.model.status.issues import SAFE_MODE_ID, Issue, order_by_cause
 from swarmbus.kit.model.status.remedy import host_command, suggest
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.flatten import to_json_value
-from swarmbus.kit.model.text import format_count
+from swarmbus.kit.model.text import format_count, format_names
 from swarmbus.spec.json import Json
 
 UNREADABLE_ISSUES = Issue(
@@ -24,6 +24,8 @@ UNREADABLE_ISSUES = Issue(
     text="the leader's list of issues cannot be read, so the cluster may have problems that aren't shown",
     **suggest("run ", host_command("supervisor doctor"), " on the leader").fields,
 )
+UNKNOWN_HEALTH_IDS = frozenset({"leader", UNREADABLE_ISSUES.id, SAFE_MODE_ID})
+"""The IDs of the issues during which other issues may be missing."""
 _SERVICE_NOUNS = ("service", "job", "system service")
 _KINDS = (("service", "services"), ("node", "nodes"), ("volume", "volumes"))
 
@@ -42,12 +44,13 @@ def format_issues(issues: Sequence[Issue], state: Json) -> list[Json]:
     kinds = {obj["id"]: kind for kind, name in _KINDS for obj in state[name]}
     return [
         {
-            "key": f"{issue.kind}-{issue.id}",
+            "key": format_issue_key(issue),
             "id": (linked := _find_linked_object(issue, state)),
             "kind": kinds.get(linked, ""),
             "name": issue.name,
             "severity": issue.severity,
             "effect": is_effect,
+            "is_backup": issue.kind == "backup",
             "since": issue.since,
             "text": format_status_message(issue.short_text),
             "words": issue.last_log_lines,
@@ -57,6 +60,10 @@ def format_issues(issues: Sequence[Issue], state: Json) -> list[Json]:
         }
         for issue, is_effect in order_by_cause(issues)
     ]
+
+
+def format_issue_key(issue: Issue) -> str:
+    return f"{issue.kind}-{issue.id}"
 
 
 def _find_rollback_stack(issue: Issue) -> str:
@@ -90,15 +97,15 @@ def build_headline(state: Json) -> Json:
         **{noun: [each for each in state["services"] if _classify_row(each) == noun] for noun in _SERVICE_NOUNS},
         "volume": state["volumes"],
     }
-    services = len(groups["service"])
     if state["needs"]:
         health = min((each["severity"] for each in state["needs"]), key=RANKS.__getitem__)
         text = ", ".join(_describe_issues(state["needs"], groups))
     elif converging := sum(each["standing"] == WAIT for each in groups["service"]):
         health, text = WAIT, f"{format_count(converging, 'service')} {'is' if converging == 1 else 'are'} converging"
+    elif releasing := [each["name"] for each in state["stacks"] if each["is_releasing"]]:
+        health, text = WAIT, f"a release of {format_names(releasing, 3)} is in progress"
     else:
-        texts = {0: "no services yet", 1: "the service is healthy"}
-        health, text = GOOD, texts.get(services, f"all {services} services are healthy")
+        health, text = GOOD, describe_healthy_services(groups["service"])
     facts = [
         f"{state['leader']} is the leader" if state["leader"] else "",
         f"{state['reachable']} of {format_count(state['managers'], 'manager')} reachable",
@@ -106,6 +113,29 @@ def build_headline(state: Json) -> Json:
         *(format_count(len(groups[noun]), noun) for noun in ("job", "system service") if groups[noun]),
     ]
     return {"standing": health, "text": text[:1].upper() + text[1:], "facts": " · ".join(filter(None, facts))}
+
+
+def describe_healthy_services(rows: Sequence[Json]) -> str:
+    """Describe services without issues. One that is scaled to 0 doesn't count as healthy."""
+    stopped = sum(row["standing"] == DONE for row in rows)
+    if not stopped:
+        texts = {0: "no services yet", 1: "the service is healthy"}
+        return texts.get(len(rows), f"all {len(rows)} services are healthy")
+    counts = ((len(rows) - stopped, "healthy"), (stopped, "stopped"))
+    return ", ".join(f"{format_count(n, 'service')} {'is' if n == 1 else 'are'} {word}" for n, word in counts if n)
+
+
+def rate_pages(state: Json) -> Json:
+    """Return the worst severity on each page that has an issue, for the navigation."""
+    services = state["services"]
+    backups = [each["severity"] for each in state["needs"] if each["is_backup"]]
+    levels = {
+        "": [row["standing"] for row in services if row["system"] or not row["schedule"]],
+        "jobs": [row["standing"] for row in services if row["schedule"]],
+        "data": [*(row["standing"] for row in state["volumes"]), *backups],
+        "nodes": [row["standing"] for row in state["nodes"]],
+    }
+    return {page: BAD if BAD in found else WARN for page, found in levels.items() if BAD in found or WARN in found}
 
 
 def _describe_issues(issues: Sequence[Json], groups: dict[str, list[Json]]) -> Iterator[str]:

@@ -14,12 +14,13 @@ from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret
 from swarmbus.kit.model.networking.port_policies import iter_http_configs
 from swarmbus.kit.model.objects import CertificateOrder, Config, Secret, Service, Volume
+from swarmbus.kit.model.objects_part import get_data_store_name
 from swarmbus.kit.model.security.system_secrets import has_system_label
 from swarmbus.kit.model.specs import ServiceSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, WARN
 from swarmbus.kit.model.status.issues import Issue, summarize_issues
-from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, is_background_copy
+from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_key, is_background_copy, list_volume_sources
 from swarmbus.kit.model.task_declarations import VolumeTask
 from swarmbus.kit.model.value import FrozenStruct
 from swarmbus.kit.model.workloads.system_tasks import classify_system_task, find_system_volume, is_system_volume
@@ -82,11 +83,15 @@ def build_storage_view(
     present = (each for each in secrets_of_users if not each.superseded_by)
     configs = (each for each in storage.configs if not each.superseded_by)
     system_volumes = {find_system_volume(service.spec) for service in services}
+    managed = {*list_volume_sources(x.spec.task) for x in services if get_data_store_name(x.spec.annotations)}
     return {
         "volumes": [
             *_sort_unhealthy_first(
                 _local_volume_to_json(each, storage.problems, jobs, service_rows, names, issues)
-                | {"system": is_system_volume(each.volume, system_volumes)}
+                | {
+                    "system": is_system_volume(each.volume, system_volumes),
+                    "managed": bool(each.backed_up_by) or each.volume.name in managed,
+                }
                 for each in storage.local
             ),
             *_sort_unhealthy_first(
@@ -185,12 +190,8 @@ def _build_backup_status(job: Service, job_row: Json | None, state: str) -> Json
     schedule = (job_row or {}).get("schedule") or {}
     return {
         "job": job.id,
-        "unusable": state if state in BACKUPS_UNUSABLE else "",
         "words": schedule.get("words", ""),
         "next": schedule.get("next", 0),
-        "last": sanitize_timestamp(saved[0].at) if saved else 0,
-        "standing": (job_row or {}).get("standing", GOOD),
-        "why": (job_row or {}).get("why", ""),
         "saved": [{"id": each.id, "at": sanitize_timestamp(each.at), "size": each.size_bytes} for each in saved],
     }
 
@@ -207,6 +208,7 @@ def _cluster_volume_to_json(volume: Volume, used_by: Sequence[str], issues: Iter
         "size": 0 if volume.info is None else volume.info.capacity_bytes,
         "kept": False,
         "system": False,
+        "managed": False,
         "driver": volume.spec.driver.name,
         "used_by": list(used_by),
         "standing": health,

@@ -63,8 +63,9 @@ export async function* events(path, signal) {
 const ANONYMOUS = { name: "", role: "", stacks: [], ends_at: 0 };
 export const me = { ...ANONYMOUS };
 export const hasRole = (role) => ROLES.indexOf(me.role) >= ROLES.indexOf(role);
-// Only admins can change a service that has host access. Operators can scale and restart it.
-export const canEdit = (service) => hasRole(service?.reach ? "admin" : "operator");
+// The server lists each row's permitted actions.
+export const can = (row, action) => Boolean(row.actions?.includes(action));
+export const canEdit = (row) => can(row, "edit");
 
 export async function loadCurrentUser() {
   let user = ANONYMOUS;

@@ -35,16 +35,7 @@ const route = () => location.hash.replace(/^#\/?/, "").split("?")[0].split("/").
 
 // -- Rendering
 
-const worstStatus = (items) => ["bad", "warn"].find((status) => items.some((entry) => entry.standing === status));
-
 function renderNav(page) {
-  const { services, volumes, nodes: allNodes } = state;
-  const statuses = {
-    "": worstStatus(services.filter((entry) => !entry.schedule || entry.system)),
-    jobs: worstStatus(services.filter((entry) => entry.schedule)),
-    data: worstStatus(volumes),
-    nodes: worstStatus(allNodes),
-  };
   patch(
     byId("places"),
     NAVIGATION.map(([key, { icon: iconName, label }]) =>
@@ -53,7 +44,7 @@ function renderNav(page) {
         { id: `place-${key}`, href: `#/${key}`, "aria-current": key === page && "page" },
         icon(iconName),
         label,
-        statuses[key] && statusIcon(statuses[key]),
+        state.pages[key] && statusIcon(state.pages[key]),
       ),
     ),
   );
@@ -172,6 +163,7 @@ function showConnectionError(text) {
   banner.textContent = text && state ? `${text} Showing the last known state.` : text;
   banner.hidden = !text;
   if (text && state) renderTitle(state);
+  if (text === api.STOPPED) refresh(); // the commands that it ran now have an unknown outcome
   if (text && !state) byId("place").replaceChildren();
 }
 

@@ -1,10 +1,11 @@
 // Shared components: property lists, diffs, task lists, and diagnostics.
 
 import { el, statusIcon, withInlineCode } from "./dom.js";
-import { cachedQuery } from "./query_cache.js";
+import { liveQuery } from "./query_cache.js";
 import { address, link } from "./lists.js";
-import { canEdit, diagnose } from "./api.js";
-import { ago, endSentence, formatDuration, sentence } from "./format.js";
+import { can, diagnose } from "./api.js";
+import { ago, capitalize, endSentence, formatDuration, sentence } from "./format.js";
+import { renderExtensions } from "./extensions.js";
 
 export const section = (name, ...children) => el("section", {}, el("h3", {}, name), ...children);
 
@@ -66,7 +67,7 @@ function taskRow(task, now, isOnNode) {
     el("span", {}, hasFailed ? task.why : `${task.state}${formatTaskAge(task, now)}${task.why ? `: ${task.why}` : ""}`),
     el("span", { class: "faint" }, placement),
     task.state === "running" &&
-      canEdit(task) &&
+      can(task, "shell") &&
       el(
         "a",
         { class: "acts", href: address("task", task.id, "shell"), "aria-label": `Open a shell in ${task.name}` },
@@ -94,6 +95,30 @@ export function tasks(list, now, isOnNode) {
   ];
 }
 
+// -- Backup coverage: whether data is off the server. `kind` is "cluster", "stack", "volume", or "database".
+
+export const coverageOf = (kind, id) => renderExtensions("backupCoverage", kind, id)[0];
+
+export const formatCoverage = ({ standing, label, as_of: at }, now) =>
+  at ? `${label}${standing === "warn" ? "; last copy" : " as of"} ${ago(now - at)}` : label;
+
+export function coverageList(kind, id, now) {
+  const list = renderExtensions("backupCoverage", kind, id);
+  const entry = (each, at) => {
+    const isRepeated = at > 0 && each.problem === list[at - 1].problem;
+    return el(
+      "li",
+      {},
+      el("p", {}, el("b", {}, capitalize(each.subject || "the data")), `: ${formatCoverage(each, now)}.`),
+      each.problem && !isRepeated && el("p", {}, withInlineCode(sentence(each.problem))),
+      each.remedy && !isRepeated && el("p", { class: "remedy" }, withInlineCode(sentence(each.remedy))),
+    );
+  };
+  const color = list.some((each) => each.standing === "warn") ? "warn" : "";
+  const attributes = { class: `coverage group ${color}`, "aria-label": "Backup coverage" };
+  return list.length > 0 && el("ul", attributes, list.map(entry));
+}
+
 // -- Diagnostics: findings, last log lines, and remedies
 
 const reason = (subject, text, remedy, isEffect) =>
@@ -109,18 +134,17 @@ function finding({ subject, is_group: isGroup, waits_for: cause, outcome, mend: 
   return reason(subject, outcome || `${verb} for ${cause}`, remedy);
 }
 
-const readDiagnosis = (item, taskVersion) =>
-  cachedQuery(`why ${item.id}`, [item.standing, item.why, taskVersion].join(" "), () => diagnose(item.id)) ?? {};
+const readDiagnosis = ({ id }) => liveQuery(`why ${id}`, () => diagnose(id)) ?? {};
 
 // Explanations that aren't problems, such as the reason for the number of replicas.
-export function notes(item, taskVersion) {
-  const { notes: list = [] } = readDiagnosis(item, taskVersion);
+export function notes(item) {
+  const { notes: list = [] } = readDiagnosis(item);
   const note = (text) => el("li", {}, withInlineCode(sentence(text)));
   return list.length > 0 && el("ul", { class: "notes", id: "notes" }, list.map(note));
 }
 
-export function diagnostics(item, taskVersion) {
-  const { issues = [], findings: all = [], last_words: logLines = [] } = readDiagnosis(item, taskVersion);
+export function diagnostics(item) {
+  const { issues = [], findings: all = [], last_words: logLines = [] } = readDiagnosis(item);
   // The progress of a canary release has its own section.
   const findings = all.filter((entry) => !entry.in_issue && !(item.canary && entry.waits_for.endsWith(item.update)));
   if (!issues.length && !findings.length && !logLines.length) return "";

@@ -3,37 +3,20 @@
 import { button, el, statusIcon } from "./dom.js";
 import { isNodeInactive, link, menu, shortName } from "./lists.js";
 import { logs } from "./logs.js";
-import { row } from "./overview.js";
-import { propertyList, SHORT_NAME, diagnostics, section, formatTaskAge, tasks } from "./components.js";
+import { issueList, row, stackNamed } from "./overview.js";
+import { coverageList, propertyList, SHORT_NAME, diagnostics, section, formatTaskAge, tasks } from "./components.js";
 import { meters, nodeStatus, runBars } from "./views.js";
 import { runAction, confirm } from "./dialogs.js";
 import { nodeName } from "./service.js";
 import { labelsTab } from "./node_labels.js";
 import { shell } from "./shell.js";
 import * as api from "./api.js";
-import { pluralize, day, formatSchedule } from "./format.js";
+import { capitalize, day, formatSchedule } from "./format.js";
 import { extendTable, renderExtensions } from "./extensions.js";
 
 const { hasRole } = api;
 
 // -- Stacks
-
-function stackStatus({ services }) {
-  // The overview doesn't count system services either.
-  const count = services.filter((entry) => !entry.system).length || services.length,
-    total = pluralize(count, "service");
-  const bad = services.filter((entry) => entry.standing === "bad"),
-    failing = `${bad.map(shortName).join(", ")} ${bad.length === 1 ? "is" : "are"} failing`;
-  if (bad.length) return ["bad", services.length > bad.length ? `${failing} (${total} total)` : failing];
-  const others =
-    services.find((entry) => entry.standing === "warn") ?? services.find((entry) => entry.standing === "wait");
-  if (others)
-    return [
-      others.standing,
-      `${shortName(others)} ${others.standing === "warn" ? "needs attention" : "is in progress"} (${total} total)`,
-    ];
-  return ["good", count === 1 ? "The service is healthy" : `All ${total} are healthy`];
-}
 
 const jobRow = (entry) =>
   el(
@@ -47,7 +30,13 @@ const jobRow = (entry) =>
   );
 
 const stackServices = (item, state) => [
+  issueList(
+    state.needs.filter((entry) => item.issues.includes(entry.key)),
+    state.now,
+    Infinity,
+  ),
   ...renderExtensions("stackSections", item, state),
+  coverageList("stack", item.name, state.now),
   el(
     "ul",
     { class: "group" },
@@ -75,11 +64,11 @@ function mapStackTabs(select) {
 
 export const stack = {
   find: (state, name) => {
-    const services = state.services.filter((entry) => entry.stack === name);
-    return services.length ? { id: name, name, services } : undefined;
+    const found = stackNamed(name, state);
+    return found && { ...found, id: name, services: state.services.filter((entry) => entry.stack === name) };
   },
   parentPage: () => "",
-  status: stackStatus,
+  status: (item) => [item.standing, capitalize(item.why)],
   actions: (item, state) => [renderExtensions("stackActions", item, state), renderExtensions("stackMenu", item)],
   views: (item) => mapStackTabs(({ label, isShown }) => (!isShown || isShown(item)) && label),
   get liveViews() {
@@ -105,7 +94,7 @@ export const task = {
     `${item.state}${formatTaskAge(item, at)}${item.node_name && ` on ${item.node_name}`}${item.why && `: ${item.why}`}`,
   ],
   actions: () => [],
-  views: (item) => ({ "": "Logs", ...(item.state === "running" && api.canEdit(item) ? { shell: "Shell" } : {}) }),
+  views: (item) => ({ "": "Logs", ...(item.state === "running" && api.can(item, "shell") ? { shell: "Shell" } : {}) }),
   staticViews: { "": (item) => logs([["task", item.id]], () => ["", item.node_name]), shell },
 };
 
@@ -145,7 +134,7 @@ export const node = {
       const nodeTasks = state.tasks.filter((entry) => entry.wanted && entry.node === item.id);
       const role = item.leader ? "manager (leader)" : item.role;
       return [
-        diagnostics(item, item.state),
+        diagnostics(item),
         item.state === "ready" && el("section", {}, meters(item, state)),
         section(`Tasks (${nodeTasks.length})`, tasks(nodeTasks, state.now, true)),
         section(

@@ -21,6 +21,9 @@ const extensions = {
   userActions: [], // (user), for a user whose credential is valid
   accountActions: [], // ()
   userSections: [], // (now, user name or nothing for all users)
+
+  // (kind, ID); returns data instead of elements: { standing, label, subject, as_of, problem, remedy }, or a list of them.
+  backupCoverage: [],
 };
 
 export function extend(additions) {

@@ -19,8 +19,10 @@ import {
   toolbar,
   formatUsage,
 } from "./lists.js";
+import { coverageList } from "./components.js";
 import { hasRole } from "./api.js";
-import { endSentence, formatSchedule, percent, pluralize, sentence, formatShortTime, formatDuration } from "./format.js";
+import { capitalize, endSentence, formatSchedule, percent, pluralize, sentence } from "./format.js";
+import { formatShortTime, formatDuration } from "./format.js";
 import { extendTable, renderExtensions } from "./extensions.js";
 
 const MAX_ISSUES = 6; // more would push the services off the screen
@@ -53,17 +55,17 @@ function issueRow(entry, now) {
   );
 }
 
-function issueList(state) {
-  const rows = state.needs.map((entry) => issueRow(entry, state.now)),
-    more = rows.length - MAX_ISSUES;
+export function issueList(issues, now, maxRows = MAX_ISSUES) {
+  const rows = issues.map((entry) => issueRow(entry, now)),
+    more = rows.length - maxRows;
   if (!rows.length) return "";
   return el(
     "section",
-    { class: "issues", "aria-labelledby": "issues-title" },
-    el("h2", { id: "issues-title" }, "Needs attention"),
-    el("ul", {}, rows.slice(0, MAX_ISSUES)),
+    { class: "issues", "aria-label": "Needs attention" },
+    el("h2", {}, "Needs attention"),
+    el("ul", {}, rows.slice(0, maxRows)),
     more > 0 &&
-      collapsible("issues", el("summary", { id: "more-issues" }, `and ${more} more`), () => rows.slice(MAX_ISSUES)),
+      collapsible("issues", el("summary", { id: "more-issues" }, `and ${more} more`), () => rows.slice(maxRows)),
   );
 }
 
@@ -71,12 +73,12 @@ export const row = (service, state) =>
   el(
     "li",
     { class: "row service" },
-    statusIcon(service.standing),
+    statusIcon(service.standing, service.standing === "done" ? service.why : undefined),
     link("service", service.id, shortName(service)),
     service.schedule ? el("span", { class: "count faint" }, "job") : count(service),
     el("span", { class: "place" }, service.schedule ? formatSchedule(service.schedule) : endpoints(service, state)),
     el("span", { class: "used" }, formatUsage(service, state)),
-    service.standing === "wait" &&
+    ["wait", "done"].includes(service.standing) &&
       (service.why || service.update) &&
       el("p", { class: "why" }, service.why || service.update),
   );
@@ -109,6 +111,8 @@ const searchTerms = (service, state) => [
 
 const byName = (services) => services.toSorted((a, b) => a.name.localeCompare(b.name, undefined, { numeric: true }));
 
+export const stackNamed = (name, state) => state.stacks.find((stack) => stack.name === name);
+
 function collapsedStack(name, members, state) {
   const all = members.length === 1 ? "running" : `all ${members.length} running`;
   const heading = el("h2", {}, name || "No stack", el("small", {}, all));
@@ -129,11 +133,14 @@ function expandedStack(name, members, state, isShort) {
   const isCollapsible = (service) => !isShort && service.standing === "good",
     healthy = members.filter(isCollapsible);
   const logs = `#/stack/${encodeURIComponent(name)}/logs`;
+  const stack = stackNamed(name, state);
   const section = group(
     name ? link("stack", name, name) : "No stack",
     name && el("a", { href: logs, "aria-label": `Logs for ${name}` }, "Logs"),
     ...byName(members.filter((service) => !isCollapsible(service))).map((service) => row(service, state)),
   );
+  // The list of issues already explains the other states.
+  if (["wait", "done"].includes(stack?.standing)) section.firstChild.after(el("p", { class: "why" }, capitalize(stack.why)));
   const rest = () => byName(healthy).map((service) => row(service, state));
   const summary = el("summary", { id: `rest-${name}` }, `and ${healthy.length} more running`);
   if (healthy.length) section.append(collapsible(`rest of ${name}`, summary, rest));
@@ -165,7 +172,7 @@ function stacks(found, state, terms) {
   const isShort = terms.length > 0 || state.services.length <= COLLAPSE_THRESHOLD;
   const groups = [...Map.groupBy(found, (service) => service.stack)].sort(([a], [b]) => !a - !b || a.localeCompare(b));
   return groups.map(([name, members]) =>
-    !isShort && members.every((service) => service.standing === "good")
+    !isShort && [stackNamed(name, state) ?? [], members].flat().every((each) => each.standing === "good")
       ? collapsedStack(name, members, state)
       : expandedStack(name, members, state, isShort),
   );
@@ -246,7 +253,9 @@ export function overview(state) {
     tools = services.length ? toolbar() : [],
     { standing: status } = verdict;
   const head = title(services.length || state.needs.length ? status : "", verdict.text, verdict.facts, ...tools);
-  if (!services.length) return [head, issueList(state), empty()];
-  const main = el("div", { class: "first" }, !terms.length && issueList(state), serviceGroups(state, terms));
+  const issues = issueList(state.needs, state.now);
+  if (!services.length) return [head, issues, empty()];
+  const backups = coverageList("cluster", "all", state.now);
+  const main = el("div", { class: "first" }, !terms.length && [issues, backups], serviceGroups(state, terms));
   return [head, el("div", { class: "both" }, main, sidebar(state))];
 }

@@ -18,7 +18,7 @@ const ERROR_LINES_MAX = 3;
 const ERROR_LENGTH_MAX = 200;
 
 // The editor can't build an application, because it lacks the source.
-const canEditFile = (services) => services.every((each) => api.canEdit(each) && !each.is_app);
+const canEditFile = (services) => services.every((each) => api.can(each, "deploy") && !each.is_app);
 
 export const queryReleases = (name) => liveQuery(releasesPath(name));
 const readOnce = (path, version) => cachedQuery(path, version, () => api.request("GET", path));

@@ -81,7 +81,7 @@ function statusTab(item, state) {
         "Tasks",
         describeScaling(item),
         !item.canary && notes(item, taskVersion),
-        item.mode === "replicated" && hasRole("operator") && scaleControl(item),
+        item.mode === "replicated" && api.can(item, "scale") && scaleControl(item),
         tasks(current, state.now),
       ),
     !schedule && section("Timeline", timeline(item, allTasks, state.now)),
@@ -160,7 +160,7 @@ function serviceStatus(item, { now: at }) {
 }
 
 function serviceActions(item) {
-  if (!hasRole("operator")) return [];
+  if (!api.can(item, "restart")) return [];
   const { id, name, schedule } = item;
   const restartText = schedule ? `Started ${name}` : `Started a rolling restart of ${name}`;
   return [

@@ -1,16 +1,15 @@
 // The detail panel of a volume.
 
 import { el, withInlineCode } from "./dom.js";
-import { propertyList } from "./components.js";
-import { ago, bytes, formatRelativeTime, formatSchedule } from "./format.js";
+import { coverageList, coverageOf, formatCoverage, propertyList } from "./components.js";
+import { bytes, capitalize, formatRelativeTime, formatSchedule } from "./format.js";
 import { renderExtensions } from "./extensions.js";
 
-function volumeStatus({ standing: status, why, backup, kept: pinned, system }, { now }) {
+function volumeStatus({ id, standing: status, why, kept: pinned, system }, { now }) {
+  const coverage = coverageOf("volume", id);
   if (why) return [status, why];
-  if (system && !backup) return [status, "Managed by swarmbus"];
-  if (!backup) return [status, pinned ? "No backup" : "Not pinned"];
-  const next = backup.next ? `, next backup ${formatRelativeTime(backup.next, now)}` : "";
-  return [status, `${backup.last ? `Backed up ${ago(now - backup.last)}` : "Not backed up yet"}${next}`];
+  if (coverage) return [coverage.standing, capitalize(formatCoverage(coverage, now))];
+  return ["", system ? "Managed by swarmbus" : pinned ? "Pinned" : "Not pinned"];
 }
 
 function volumeDetails(volume, state) {
@@ -22,6 +21,7 @@ function volumeDetails(volume, state) {
         { class: `reasons ${volume.standing}` },
         el("p", { class: "remedy" }, "Suggested fix: ", withInlineCode(volume.mend)),
       ),
+    coverageList("volume", volume.id, state.now),
     ...renderExtensions("volumeSections", volume, state),
     el(
       "section",
@@ -33,6 +33,7 @@ function volumeDetails(volume, state) {
         ["Node", volume.node_name],
         ["Driver", volume.driver],
         ["Backups", backup && (backup.words === "once" ? "manual" : formatSchedule(backup))],
+        ["Next backup", backup?.next && formatRelativeTime(backup.next, state.now)],
         ["Backup job", backup && el("a", { href: `#/service/${backup.job}` }, "View job and logs")],
       ),
     ),

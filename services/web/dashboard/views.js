@@ -1,7 +1,8 @@
 // The Jobs, Storage, Secrets, and Nodes pages. Each page's title is a one-line status summary.
 
 import { el, statusIcon, withInlineCode } from "./dom.js";
-import { cachedQuery } from "./query_cache.js";
+import { liveQuery } from "./query_cache.js";
+import { coverageList, coverageOf, formatCoverage } from "./components.js";
 import {
   copyBox,
   matchesAll,
@@ -98,39 +99,21 @@ export function jobs(state) {
 const usedBy = (names) => (names.length ? `used by ${names.join(", ")}` : "unused");
 
 function volumeRow(volume, now) {
-  const { backup } = volume,
-    none = volume.system ? "managed by swarmbus" : "no backup",
-    unsaved = backup?.unusable ? `backups ${backup.unusable}` : backup ? "not backed up yet" : none,
-    saved = backup?.last ? `backed up ${ago(now - backup.last)}` : unsaved;
+  const coverage = coverageOf("volume", volume.id),
+    { standing } = volume.why ? volume : (coverage ?? volume),
+    saved = coverage ? formatCoverage(coverage, now) : volume.system && "managed by swarmbus";
   const users = volume.system && !volume.used_by.length ? "used by swarmbus" : usedBy(volume.used_by);
   const placement = volume.node_name ? `, on ${volume.node_name}` : volume.driver && `, driver ${volume.driver}`;
   return el(
     "li",
     { class: "row volume" },
-    statusIcon(volume.standing, volume.standing === "done" ? "no backup" : undefined),
+    statusIcon(standing, standing === "done" ? "" : undefined),
     link("volume", volume.id, volume.name),
-    el("span", { class: `when ${volume.standing === "warn" ? "warn" : ""}` }, saved),
+    el("span", { class: `when ${standing === "warn" ? "warn" : ""}` }, saved),
     el("span", { class: "faint" }, `${users}${placement}`),
     el("span", { class: "size" }, volume.size ? bytes(volume.size) : ""),
     reason(volume),
   );
-}
-
-function storageSummary(volumes) {
-  const unhealthy = volumes.filter((volume) => ["bad", "warn"].includes(volume.standing));
-  if (unhealthy.length)
-    return [
-      unhealthy.some((volume) => volume.standing === "bad") ? "bad" : "warn",
-      `${pluralize(unhealthy.length, "volume")} ${unhealthy.length === 1 ? "needs" : "need"} attention`,
-    ];
-  const pinned = volumes.filter((volume) => volume.kept && !volume.system),
-    saved = pinned.filter((volume) => volume.backup?.last);
-  if (pinned.length && saved.length === pinned.length)
-    return ["", pinned.length === 1 ? "The volume is backed up" : "All volumes are backed up"];
-  if (saved.length)
-    return ["", `${saved.length} of ${pinned.length} volumes ${saved.length > 1 ? "are" : "is"} backed up`];
-  if (pinned.length) return ["", pinned.length === 1 ? "The volume isn't backed up" : "No volumes are backed up"];
-  return ["", volumes.length ? "No pinned volumes" : "No volumes yet"];
 }
 
 function filteredGroup(name, list, draw, emptyText, more) {
@@ -139,12 +122,14 @@ function filteredGroup(name, list, draw, emptyText, more) {
   return group(name, more, ...(list.length ? found.map(draw) : [el("li", { class: "none" }, emptyText)]));
 }
 
-export function data({ volumes, now }) {
+export function data({ volumes, pages, now }) {
   const system = volumes.filter((volume) => volume.system),
     own = volumes.filter((volume) => !volume.system);
   const draw = (volume) => volumeRow(volume, now);
+  const heading = pages.data ? "Storage needs attention" : own.length ? pluralize(own.length, "volume") : "No volumes yet";
   return [
-    title(...storageSummary(volumes), "Volumes and their backups.", ...toolbar()),
+    title(pages.data, heading, "Volumes and their backups.", ...toolbar()),
+    coverageList("cluster", "all", now),
     filteredGroup("Volumes", own, draw, "A volume is created when a service first mounts it."),
     system.length > 0 && filteredGroup("System", system, draw),
   ];
@@ -277,7 +262,7 @@ async function joinCommand() {
 }
 
 function addNodeSection() {
-  const command = hasRole("admin") && cachedQuery("join", "", joinCommand);
+  const command = hasRole("admin") && liveQuery("join", joinCommand);
   return el(
     "section",
     { class: "group" },

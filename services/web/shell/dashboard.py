@@ -160,7 +160,8 @@ class DashboardHandlers:
         response = _create_sse_response()
         client, clock = self._context.client, self._context.clock
         usage = self._usage_readers.setdefault(IN_NAME_OF.get(), UsageReader(client, clock))
-        states = stream_dashboard_state(client, clock, usage, show_sensitive=self._context.has_write_access(request))
+        caller = self._context.get_caller(request)
+        states = stream_dashboard_state(client, clock, usage, show_sensitive=caller is not None, caller=caller)
         running: set[TaskId] = set()
         async with self._streams.open(request, response), aclosing(states):
             async for state in states:

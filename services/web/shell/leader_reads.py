@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from contextlib import suppress
 
-from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, Unavailable
+from swarmbus.client.client import Client, call_method
+from swarmbus.kit.errors import DeadlineExceeded, FailedPrecondition, PermissionDenied, Unavailable, Unimplemented
+from swarmbus.kit.messages.control import CallerInfo
+from swarmbus.kit.messages.method import Empty
+from swarmbus.kit.messages.permitted_actions import LIST_PERMITTED_ACTIONS, PermittedActions
+from swarmbus.kit.model.security.users import UserRole
 
 LEADER_TIMEOUT_S = 2.0
 
@@ -17,3 +23,14 @@ async def read_from_leader[ReplyT](read: Awaitable[ReplyT]) -> ReplyT | None:
             return await read
     except TimeoutError, Unavailable, DeadlineExceeded, FailedPrecondition:
         return None
+
+
+async def fetch_permitted_actions(client: Client, caller: CallerInfo | None) -> PermittedActions:
+    """Return the caller's permitted actions. If the leader can't list an operator's, it judges each attempt instead."""
+    if caller is None or caller.role is UserRole.VIEWER:
+        return PermittedActions()
+    if caller.role is UserRole.OPERATOR:
+        with suppress(Unimplemented, PermissionDenied):  # The manager runs 0.5.0, whose gateway denies unknown methods.
+            if (listed := await read_from_leader(call_method(client, LIST_PERMITTED_ACTIONS, Empty()))) is not None:
+                return listed
+    return PermittedActions(is_unrestricted=True)

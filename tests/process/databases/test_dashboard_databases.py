@@ -95,7 +95,7 @@ def create(site: Site, page: Page) -> None:
     expect(page.locator("#effects .bad")).to_contain_text("managers")
     expect(page.get_by_role("button", name="Create")).to_be_disabled()
     page.get_by_label("Highly available").uncheck()
-    expect(page.locator("#effects")).to_contain_text("Its backups are on the same node")
+    expect(page.locator("#dialog .coverage")).to_contain_text("not off the server")
     page.get_by_role("button", name="Create").click()
     expect(page.locator(".operation")).to_contain_text("Create shop: running")
     page.reload()
@@ -202,7 +202,10 @@ def test_database_is_created_and_restored_to_before_deletion(site: Site, browser
 
 def test_creation_outlasts_session_and_is_visible_only_to_its_user_and_admins(site: Site) -> None:
     request = {"name": "other_cache", "engine": "valkey:9", "attach": "other"}
-    assert "no backup until an admin" in site.call("other_user", "/ui/databases/create/plan", request)[1]["warnings"][0]
+    assert (
+        "no hourly backup until an admin"
+        in site.call("other_user", "/ui/databases/create/plan", request)[1]["warnings"][0]
+    )
     with site.cluster.manager.client() as client:
         link = client.sessions.create_link("other_user")
     session = site._replace(tokens={"other_user": site.call("", "/ui/login", {"code": link.code})[1]["token"]})

@@ -15,12 +15,15 @@ from swarmbus.features.databases.core.definitions import build_instance
 from swarmbus.features.databases.core.replication import MemberState, MemberStatus, Replication, Survival, Writes
 from swarmbus.features.databases.records import Database, Engine
 from swarmbus.features.databases.task_contract import Period
+from swarmbus.features.databases.workflows.rows import build_row
 from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus
+from swarmbus.kit.messages.permitted_actions import PermittedActions
 from tests.support.clients.page_browser import CHROMIUM, PHONE, opened, serve_dashboard, sign_in
 
 pytestmark = [
     pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)"),
 ]
+ADMIN = PermittedActions(is_unrestricted=True)
 MEMBERS = (
     MemberStatus(slot=1, role=MemberState.PRIMARY, node="n1"),
     MemberStatus(slot=2, role=MemberState.STANDBY, node="n2", lag_bytes=2048),
@@ -53,7 +56,7 @@ RUNNING = {
 
 def test_unreported_state_and_outcome_become_unknown(browser: Browser, tmp_path: Path) -> None:
     operation = {**RUNNING, "state": "running", "started_at": time.time(), "ended_at": 0, "progress": "", "result": ""}
-    reply: dict[str, Any] = {"databases": [msgspec.to_builtins(SHOP)], "operations": [operation], "history_days": 7}
+    reply: dict[str, Any] = {"databases": [build_row(SHOP, (), ADMIN)], "operations": [operation], "history_days": 7}
     with serve_dashboard(tmp_path) as dashboard, closing(opened(browser, dashboard.address, size=PHONE)) as page:
         page.route("**/ui/databases", lambda route: route.fulfill(json=reply))
         sign_in(page)
@@ -84,7 +87,7 @@ def test_redraw_during_slow_preview_keeps_submission(
 ) -> None:
     now = int(time.time())
     shop = msgspec.structs.replace(SHOP, restorable=(Period(start=now - 600, end=now - 60),))
-    reply = {"databases": [msgspec.to_builtins(shop)], "operations": [], "history_days": 7}
+    reply = {"databases": [build_row(shop, (), ADMIN)], "operations": [], "history_days": 7}
     previews: list[Route] = []
     with serve_dashboard(tmp_path) as dashboard, closing(opened(browser, dashboard.address)) as page:
         page.route("**/ui/databases", lambda route: route.fulfill(json=reply))

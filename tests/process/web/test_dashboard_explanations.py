@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-import msgspec
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+from swarmbus.features.databases.workflows.rows import build_row
+from swarmbus.kit.messages.permitted_actions import PermittedActions
 from tests.process.web.test_dashboard_database_states import RUNNING, SHOP
 from tests.support.clients.page_browser import CHROMIUM, PHONE, opened, serve_dashboard, sign_in
 
@@ -41,8 +42,7 @@ def test_links_lead_to_node_and_names_keep_their_case(page: Page) -> None:
 
 def test_operator_sees_limits_and_stopped_command_ends_operation(page: Page) -> None:
     operation = {**RUNNING, "state": "running", "started_at": time.time(), "ended_at": 0, "progress": "", "result": ""}
-    database = msgspec.to_builtins(SHOP)
-    database["definition"]["is_confined"] = False
+    database = build_row(SHOP, (), PermittedActions())
     reply = {"databases": [database], "operations": [operation], "history_days": 7}
     page.route("**/ui/databases", lambda route: route.fulfill(json=reply))
     page.route(

@@ -18,7 +18,7 @@ STACK_TABS = """async () =>
   Object.values((await import("/ui/detail_views.js")).stack.views({ services: [{ is_app: true }] }))"""
 VOLUME_BUTTONS = """async (backup) => {
   const [{ volume }, { el }] = await Promise.all([import("/ui/storage.js"), import("/ui/dom.js")]);
-  const item = { name: "data", kept: true, used_by: [], backup };
+  const item = { name: "data", kept: true, used_by: [], actions: ["edit", ...(backup ? ["back up"] : [])], backup };
   const panel = el("div", {}, volume.actions(item), volume.liveViews[""](item, { now: 2 }));
   return [...panel.querySelectorAll("button")].map((each) => each.textContent);
 }"""

@@ -110,7 +110,7 @@ def test_volume_view_lists_backups_and_next_scheduled_backup() -> None:
     [volume] = result["volumes"]
     assert (volume["node_name"], volume["used_by"], volume["standing"]) == ("alpha", ["db.1"], "good")
     assert [each["id"] for each in volume["backup"]["saved"]] == ["new", "old"]
-    assert (volume["backup"]["last"], volume["backup"]["words"]) == (NOW - 3600, "every night at 03:00")
+    assert (volume["backup"]["saved"][0]["at"], volume["backup"]["words"]) == (NOW - 3600, "every night at 03:00")
     assert [(each["name"], each["text"]) for each in result["next"]] == [("data", "is backed up")]
 
 

@@ -38,6 +38,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.objects import Node, Service, Task, get_stack_name
 from swarmbus.kit.model.status.downtime import describe_return, find_recent_downtime
 from swarmbus.kit.model.status.health_summary import BAD, should_task_run
+from swarmbus.kit.model.status.issues import select_stack_issues
 from swarmbus.kit.model.status.remedy import get_remedy
 from swarmbus.kit.state.tables import TABLE_OF
 from swarmbus.kit.state.view import StoreView
@@ -86,7 +87,6 @@ def why_stack(context: IssueContext, stack: str) -> Iterator[WhyReply]:
         listed = part.issues
         yield reply
     own = [issue for issue in listed if issue.stack == stack]
-    keys = {key for issue in own for key in (issue.key, issue.caused_by)}
     findings: list[Issue] = []
     for service in context.stack_services.get(stack, ()):
         if len(findings) < FINDINGS_MAX:
@@ -95,7 +95,7 @@ def why_stack(context: IssueContext, stack: str) -> Iterator[WhyReply]:
     yield replace(
         reply,
         findings=tuple(islice(findings or _restate_issues(reply, own), FINDINGS_MAX)),
-        issues=tuple(issue for issue in listed if issue.key in keys),
+        issues=select_stack_issues(listed, stack),
         notes=(
             *describe_progress(context.view, stack),
             *describe_active_operations(context, stack=stack),

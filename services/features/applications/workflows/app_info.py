@@ -19,7 +19,8 @@ from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ReplicatedJob, is_job
 from swarmbus.kit.model.stacks import may_access_stack
-from swarmbus.kit.model.status.health_summary import BAD
+from swarmbus.kit.model.status.issues import list_failing_ids
+from swarmbus.kit.model.status.stack_status import is_in_maintenance, summarize_status
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
 from swarmbus.kit.model.syntax.value_parsing import format_size
@@ -105,7 +106,7 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
     operators = await _fetch_operator_stacks(context)
     follows = (await call_method(client, LIST_FOLLOWS, ListFollowsRequest())).follows
     volumes, names = await list_visible_volumes(client), {each.id: each.name for each in nodes}
-    failing_ids = {issue.object_id for issue in issues if issue.severity == BAD and issue.kind == "service"}
+    failing_ids = list_failing_ids(issues)
     candidates = await client.services.list() if failing_ids else ()
     failing_stacks = {
         get_stack_name(service)
@@ -121,12 +122,11 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
         newest, code = history[-1] if history else None, find_code_release((each.spec for each in own), history)
         routes = [x.ingress.http for each in own for x in get_effective_ports(each.spec) if x.ingress.http is not None]
         processes = tuple(_summarize_process(app, each, statuses.get(each.id), last_runs.get(each.id)) for each in own)
-        maintenance = any(each.maintenance for each in routes)
         reasons = (f"{x.name} {why}" for x in own if (why := admin_only.describe(x.spec, is_current=True)))
         allowed = (name for name, stacks in (operators or {}).items() if may_access_stack(app, stacks))
         info = AppInfo(
             name=app,
-            status=summarize_status(processes, newest, is_in_maintenance=maintenance, is_failing=app in failing_stacks),
+            status=summarize_status(own, statuses, newest, is_failing=app in failing_stacks),
             url=_choose_url(app, (*list_published_addresses(each, nodes, hosts) for each in own)),
             release=newest,
             commit=code.commit if code else "",
@@ -145,7 +145,7 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
                 for each in volumes
                 if each.held.made_at and any(can_mount_volume(x.spec.task, get_volume_key(each.held)) for x in own)
             ),
-            maintenance=maintenance,
+            maintenance=any(is_in_maintenance(each.spec) for each in own),
             admin_only=next(reasons, ""),
             operators=None if operators is None else tuple(sorted(allowed)),
             issues=tuple(format_status_message(each.text) for each in issues if each.stack == app),
@@ -179,23 +179,6 @@ def _summarize_process(app: str, service: Service, status: ServiceStatus | None,
         last_run_at=last_run.meta.created_at if last_run else 0.0,
         last_run_state=last_run.status.state.name.lower() if last_run else "",
     )
-
-
-def summarize_status(
-    processes: Sequence[AppProcess], release: Release | None, *, is_in_maintenance: bool, is_failing: bool
-) -> str:
-    if release is not None and release.state.is_active:
-        return release.state.value
-    if is_in_maintenance:
-        return "maintenance"
-    wanted = [each for each in processes if each.desired and not each.is_job and not each.is_asleep]
-    if wanted and not any(each.running for each in wanted):
-        return "down"
-    if is_failing or any(each.running < each.desired for each in wanted):
-        return "degraded"
-    if wanted or all(each.is_job for each in processes):
-        return "running"
-    return "asleep" if any(each.is_asleep for each in processes) else "stopped"
 
 
 def _choose_url(app: str, addresses: Iterable[PublishedAddress]) -> str:

@@ -27,10 +27,9 @@ from swarmbus.features.applications.workflows.source.stack_files import (
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service, get_stack_name
-from swarmbus.kit.model.retained_objects import is_retained
 from swarmbus.kit.model.stacks import matches_any_stack
+from swarmbus.kit.model.status.stack_status import is_stack_process
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
-from swarmbus.kit.model.workloads.one_off_tasks import is_one_off
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_expiries, list_stack_services
 from swarmbus.spec.suggestions import did_you_mean
@@ -46,7 +45,7 @@ async def list_processes_by_app(context: Context) -> dict[str, list[Service]]:
     """Return the services that run the code of each application that the user can see, ordered by name."""
     apps: dict[str, list[Service]] = {}
     for each in sorted(await context.client.services.list(Filters(labels={PROGRAM: ""})), key=lambda x: x.name):
-        if (app := get_stack_name(each)) and not is_one_off(each.spec) and not is_retained(each.spec.annotations):
+        if (app := get_stack_name(each)) and is_stack_process(each.spec):
             apps.setdefault(app, []).append(each)
     return dict(sorted(apps.items()))
 

@@ -12,7 +12,12 @@ from swarmbus.features.databases.core.definitions import has_archiver, list_memb
 from swarmbus.features.databases.core.replication import Replication, Survival, describe_members, describe_survival
 from swarmbus.features.databases.core.specs import get_address
 from swarmbus.features.databases.task_contract import Period
-from swarmbus.features.databases.workflows.status import DatabaseState, DatabaseStatus, is_archive_with_only_copy
+from swarmbus.features.databases.workflows.status import (
+    DatabaseState,
+    DatabaseStatus,
+    describe_missing_periods,
+    is_archive_with_only_copy,
+)
 from swarmbus.kit.model.syntax.time_format import format_age, format_size, format_time_ago, format_timestamp
 from swarmbus.kit.model.text import format_count
 
@@ -77,14 +82,10 @@ def _summarize_periods(status: DatabaseStatus, now: float) -> str:
     if not has_archiver(status.definition):
         return f"as of {format_time_ago(status.copied_at, now)}" if status.copied_at else "-"
     if not status.restorable:
-        return _describe_missing_periods(status)
+        return describe_missing_periods(status)
     last, gaps = status.restorable[-1], len(status.restorable) - 1
     text = f"{format_age(max(0.0, now - last.start))} ago to {format_age(max(0.0, now - last.end))} ago"
     return f"{text}, and {gaps} earlier" if gaps else text
-
-
-def _describe_missing_periods(status: DatabaseStatus) -> str:
-    return "unknown" if status.state is DatabaseState.STOPPED or status.is_archive_report_stale else "none reported"
 
 
 def _format_backups(status: DatabaseStatus) -> str:
@@ -144,7 +145,7 @@ def format_details(status: DatabaseStatus) -> Iterator[str]:
             ("Archive volume", database.instance.archive_volume),
             ("Archive size", format_size(status.archive_size_bytes) if status.archive_size_bytes else ""),
             ("History", f"{database.history_days}d"),
-            ("Restorable", tuple(map(_format_period, status.restorable)) or _describe_missing_periods(status)),
+            ("Restorable", tuple(map(_format_period, status.restorable)) or describe_missing_periods(status)),
             ("Restore test", format_timestamp(status.tested_at) if status.tested_at else untested),
         ]
     fields += [

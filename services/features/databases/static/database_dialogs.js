@@ -3,6 +3,7 @@
 
 import { button, byId, el, field, patch, withInlineCode } from "./dom.js";
 import { options, text } from "./fields.js";
+import { coverageList } from "./components.js";
 import { request, me } from "./api.js";
 import { ZONE } from "./format.js";
 
@@ -76,6 +77,12 @@ function openDialog({ heading, verb, label, fields, read, confirmation, onStart 
   return form;
 }
 
+// Calls a function after each rendering of the page, until the dialog closes.
+function onEachDraw(listener) {
+  addEventListener("draw", listener);
+  byId("dialog").addEventListener("close", () => removeEventListener("draw", listener), { once: true });
+}
+
 // -- Create
 
 export function openCreateDialog(engines, { services }, databases, onStart) {
@@ -96,7 +103,11 @@ export function openCreateDialog(engines, { services }, databases, onStart) {
       ha: ha.checked && !haLabel.hidden,
       attach: attach.value,
     };
-  const fields = [field("Name", name), field("Engine", engine), field("Attach to", attach), haLabel];
+  const coverage = el("div"),
+    showCoverage = () => patch(coverage, coverageList("cluster", "new database"));
+  showCoverage();
+  onEachDraw(showCoverage);
+  const fields = [field("Name", name), field("Engine", engine), field("Attach to", attach), haLabel, coverage];
   openDialog({ heading: "New database", verb: "create", label: "Create", fields, read, onStart });
 }
 
@@ -162,16 +173,14 @@ export function openRestoreDialog(source, getDatabases, now, onStart) {
   const heading = `Restore ${source.name}`,
     form = openDialog({ heading, verb: "restore", label: "Restore as a new database", fields, read, onStart });
   form.noValidate = true; // `read` checks the time against the latest periods
-  const onDraw = () => {
+  onEachDraw(() => {
     // A new period may not have a whole second yet, so the default follows it until it does.
     const isMoved = !isChosen && !isCovered();
     if (isMoved) at = getPeriods().at(-1)[1];
     if (isMoved) zone.oninput();
     else update();
     if (isMoved || !form.querySelector("#effects").hasChildNodes()) form.oninput();
-  };
-  addEventListener("draw", onDraw);
-  byId("dialog").addEventListener("close", () => removeEventListener("draw", onDraw), { once: true });
+  });
 }
 
 // -- Replace the data of a database with that of another, as `swarmctl db promote` does

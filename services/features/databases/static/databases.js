@@ -1,64 +1,47 @@
 // The Databases page, and a database's detail panel. Both show what `swarmctl db ls --json` prints.
 
 import { button, byId, el, icon, statusIcon, withInlineCode } from "./dom.js";
-import { cachedQuery } from "./query_cache.js";
-import { address, copyBox, link, requestRender, title } from "./lists.js";
-import { propertyList, section } from "./components.js";
+import { liveQuery, refresh } from "./query_cache.js";
+import { address, copyBox, link, title } from "./lists.js";
+import { coverageList, coverageOf, formatCoverage, propertyList, section } from "./components.js";
 import { confirm, runAction } from "./dialogs.js";
 import { formatEngine, formatMoment, wholeSeconds } from "./database_dialogs.js";
 import { openCreateDialog, openPromoteDialog, openRestoreDialog } from "./database_dialogs.js";
 import { listOperations, operationBox, recordOperations } from "./operations.js";
-import { request, hasRole, me, STOPPED } from "./api.js";
+import { request, can, canEdit, hasRole, me, STOPPED } from "./api.js";
 import { ago, bytes, capitalize, pluralize, ZONE } from "./format.js";
 import { extend } from "./extensions.js";
 
 const DATABASE_LABEL = "swarmbus.database.name";
-const POLL_MS = 4000;
-const STALE_MS = 30_000;
-const STATUSES = { ready: "good", unavailable: "bad", stopped: "done", unknown: "warn" }; // others are in progress
 const MEMBER_STATUSES = { primary: "good", standby: "good", down: "bad", unknown: "warn" };
-const ADMIN_ONLY = "Only admins can restore this database or view its URL, because it isn't confined.";
-const ADMIN_RESTORES = "Only admins can restore a Valkey database.";
+const OUTDATED = {
+  state: "unknown",
+  standing: "warn",
+  connections: null,
+  replication: null,
+  restorable: [],
+  missing_periods: "unknown",
+  is_archive_report_stale: true,
+  isOutdated: true,
+};
+let latest = {};
 
-// -- Polling: one request at a time, and only while a visible page renders databases
-
-let round = 0,
-  isDue = false,
-  timer = 0,
-  latest;
-
+// After a failure, the last known databases stay in the list, without their state.
 async function fetchDatabases() {
   const { name } = me;
   const reply = await request("GET", "/ui/databases").catch((error) => ({ problem: error.message }));
   if (name === me.name) recordOperations(reply.operations ?? [], reply.problem === STOPPED);
-  clearTimeout(timer);
-  timer = setTimeout(refresh, POLL_MS);
-  // After a failure, the last known databases stay in the list.
-  return reply.databases ? { ...reply, readAt: Date.now() } : { ...latest, problem: reply.problem };
+  const known = latest.user === name ? latest : { databases: [] };
+  const databases =
+    reply.databases?.map((each) => ({ attached: [], restorable: [], warnings: [], ...each })) ??
+    known.databases.map((each) => ({ ...each, ...OUTDATED }));
+  latest = { ...known, ...reply, problem: reply.problem, databases, user: name };
+  return latest;
 }
 
-function refresh() {
-  isDue = true;
-  requestRender();
-}
-
-function load() {
-  if (!hasRole("viewer")) return { problem: "sign in to view them" };
-  if (isDue && !document.hidden) [round, isDue] = [round + 1, false];
-  latest = cachedQuery("databases", round, fetchDatabases);
-  return latest ?? {};
-}
-
-function listDatabases() {
-  const { databases = [], problem, readAt } = load(),
-    isStale = Boolean(problem) || Date.now() - readAt > STALE_MS;
-  const unknown = { state: "unknown", connections: null, replication: null, restorable: [], isStale };
-  return databases.map((each) => ({
-    ...{ attached: [], restorable: [], warnings: [] },
-    ...each,
-    ...(isStale && { ...unknown, is_archive_report_stale: true }),
-  }));
-}
+const load = () =>
+  hasRole("viewer") ? (liveQuery("/ui/databases", fetchDatabases) ?? {}) : { problem: "sign in to view them" };
+const listDatabases = () => load().databases ?? [];
 
 function showOperation(operation) {
   recordOperations([operation]);
@@ -68,38 +51,20 @@ function showOperation(operation) {
 
 // -- Descriptions
 
-const statusOf = ({ state }) => STATUSES[state] ?? "wait";
 const isPostgres = ({ definition }) => definition.engine === "postgres";
 const engineOf = ({ definition, version }) =>
   formatEngine(definition.engine, version || definition.instance.major_version);
 const sizeOf = ({ size_bytes: size }) => (size ? bytes(size) : "unknown");
 
-const describeMissingPeriods = (item) =>
-  item.state === "stopped" || item.is_archive_report_stale ? "unknown" : "none reported";
-
-function summarizeBackups(item, now) {
-  if (item.definition.is_preview) return "no backups";
-  if (!isPostgres(item)) return item.copied_at ? `backed up ${ago(now - item.copied_at)}` : "no backup";
-  const last = item.restorable.at(-1);
-  return last ? `restorable until ${ago(now - last.end)}` : `backups: ${describeMissingPeriods(item)}`;
+function summarizeBackups({ name }, now) {
+  const coverage = coverageOf("database", name);
+  return coverage && formatCoverage(coverage, now);
 }
 
-// -- Actions. The cluster authorizes each of them.
-
-const canUse = ({ definition }) => hasRole(definition.is_confined ? "operator" : "admin");
-const mayHaveBackups = ({ definition, state }) => !definition.is_preview && !["restoring", "removing"].includes(state);
-const canRestore = (item) => canUse(item) && mayHaveBackups(item) && (isPostgres(item) || hasRole("admin"));
-
-// Returns the databases that could get the data of this one.
-function listTargets({ name, attached, definition: own }) {
-  const isSimilar = ({ definition: other }) => other.engine === own.engine && other.stack === own.stack;
-  const isUnfinished = own.unfinished && own.unfinished.operation !== "promote";
-  if (attached.length || own.is_preview || isUnfinished) return [];
-  return listDatabases().filter((each) => each.name !== name && isSimilar(each) && canUse(each));
-}
+// -- Actions
 
 function promoteButton(item) {
-  const targets = canUse(item) ? listTargets(item) : [];
+  const targets = listDatabases().filter((each) => item.targets.includes(each.name));
   return targets.length > 0 && button("Use its data…", () => openPromoteDialog(item, targets, showOperation));
 }
 
@@ -117,7 +82,7 @@ const databaseRow = (item, now) =>
   el(
     "li",
     { class: "row volume" },
-    statusIcon(statusOf(item), item.state),
+    statusIcon(item.standing, item.state),
     link("database", item.name, item.name),
     el("span", { class: "when" }, item.state === "ready" ? summarizeBackups(item, now) : item.state),
     el("span", { class: "faint" }, engineOf(item), item.node && `, on ${item.node}`),
@@ -135,16 +100,16 @@ function operations(list, now) {
 }
 
 function databasesPage(state) {
-  const { problem, engines, readAt } = load(),
+  const { problem, engines, databases } = load(),
     all = listDatabases(),
-    down = all.filter((each) => each.state === "unavailable");
+    down = all.filter((each) => each.standing === "bad");
   const create =
     engines &&
     hasRole("operator") &&
     button([icon("plus"), "New database"], () => openCreateDialog(engines, state, all, showOperation), {
       class: "first",
     });
-  const count = all.length ? pluralize(all.length, "database") : readAt && !problem ? "No databases yet" : "Databases",
+  const count = all.length ? pluralize(all.length, "database") : databases && !problem ? "No databases yet" : "Databases",
     heading = down.length ? `${down.map((each) => each.name).join(", ")} unavailable` : count;
   return [
     title(down.length ? "bad" : "", heading, "PostgreSQL and Valkey, which swarmbus runs and backs up.", create),
@@ -184,7 +149,7 @@ function members({ replication, definition, state }) {
 }
 
 function backups(item, now) {
-  const { definition, archive_node: node, archive_size_bytes: size, tested_at: tested, copied_at: copied } = item;
+  const { definition, archive_node: node, archive_size_bytes: size, tested_at: tested } = item;
   if (definition.is_preview) return section("Backups", el("p", { class: "none" }, "A preview has no backups."));
   const periods = item.restorable.map((period) =>
     wholeSeconds(period)
@@ -193,18 +158,15 @@ function backups(item, now) {
   );
   const untested = item.is_archive_report_stale ? "unknown" : "none yet";
   const archive = [
-    ["Restorable", periods.length ? [periods, el("small", {}, ZONE)] : describeMissingPeriods(item)],
+    ["Restorable", periods.length ? [periods, el("small", {}, ZONE)] : item.missing_periods],
     ["History", pluralize(definition.history_days ?? latest.history_days, "day")],
     ["Archive", node ? `on ${node}${size ? `, ${bytes(size)}` : ""}` : "unknown"],
     ["Restore test", tested ? `passed ${ago(now - tested)}` : untested],
   ];
   return section(
     "Backups",
-    propertyList(
-      ...(isPostgres(item) ? archive : []),
-      ["Remote copy", definition.remote_backup?.to],
-      ["Last copy", copied ? ago(now - copied) : !isPostgres(item) && "none"],
-    ),
+    coverageList("database", item.name, now),
+    propertyList(...(isPostgres(item) ? archive : []), ["Remote copy", definition.remote_backup?.to]),
   );
 }
 
@@ -218,8 +180,7 @@ function details(item, state) {
   const warning = (text) => el("li", {}, withInlineCode(text));
   return [
     operations(own, state.now),
-    hasRole("operator") && !canUse(item) && el("p", { class: "faint" }, ADMIN_ONLY),
-    canUse(item) && mayHaveBackups(item) && !canRestore(item) && el("p", { class: "faint" }, ADMIN_RESTORES),
+    hasRole("operator") && item.limit && el("p", { class: "faint" }, item.limit),
     warnings.length > 0 &&
       el("section", { class: "reasons warn", "aria-label": "Warnings" }, el("ul", {}, warnings.map(warning))),
     propertyList(
@@ -241,11 +202,11 @@ const databasePanel = {
   key: "database",
   find: (_state, name) => listDatabases().find((each) => each.name === name),
   parentPage: () => "databases",
-  status: (item) => [statusOf(item), item.isStale ? "Unknown: these details are outdated" : capitalize(item.state)],
+  status: (item) => [item.standing, item.isOutdated ? "Unknown: these details are outdated" : capitalize(item.state)],
   actions: (item, { now }) => [
-    canRestore(item) &&
+    can(item, "restore") &&
       button("Restore…", () => openRestoreDialog(item, listDatabases, now, showOperation), { class: "first" }),
-    canUse(item) && item.state === "ready" && button("Show URL", () => showUrl(item)),
+    canEdit(item) && item.state === "ready" && button("Show URL", () => showUrl(item)),
     promoteButton(item),
   ],
   views: () => ({ "": "Overview" }),

@@ -50,13 +50,13 @@ async def preview_creation(context: Context, name: str, *, engine: str, is_ha: b
     if is_ha:
         effects.append("It runs on three nodes, and a standby takes over if the primary fails.")
     if kind is Engine.POSTGRES:
-        effects.append(f"It is backed up continuously, with {format_count(new.history_days, 'day')} of history.")
+        effects.append(
+            f"It is backed up continuously within the cluster, with {format_count(new.history_days, 'day')} of history."
+        )
     elif await context.is_operator():
-        warnings.append(f"It has no backup until an admin runs `swarmctl db backup {name}`.")
+        warnings.append(f"It has no hourly backup until an admin runs `swarmctl db backup {name}`.")
     else:
-        effects.append("It is backed up every hour.")
-    if len(await context.list_nodes()) == 1 and not warnings:
-        warnings.append("Its backups are on the same node, so they do not protect against the loss of that host.")
+        effects.append("It is backed up every hour within the cluster.")
     if app:
         effects.append(f"Then {app} gets its URL, which restarts the services that receive it.")
     flags = (*(("--ha=true",) if is_ha else ()), *((f"--attach={app}",) if app else ()))

@@ -296,6 +296,10 @@ def _find_newer_version(database: Database, running: str, locks: StoredLocks) ->
     return locked if running and parse_version(locked) > parse_version(running) else ""
 
 
+def describe_missing_periods(status: DatabaseStatus) -> str:
+    return "unknown" if status.state is DatabaseState.STOPPED or status.is_archive_report_stale else "none reported"
+
+
 def is_archive_with_only_copy(status: DatabaseStatus) -> bool:
     return bool(status.node) and status.node == status.archive_node and not status.definition.instance.generation
 

@@ -18,19 +18,14 @@ from swarmbus.cli.framework.parser import (
     ignored_flags,
     repeatable_flag,
 )
-from swarmbus.features.recovery.messages import BackedUpItem, BackupGap, BackupReport
-from swarmbus.features.recovery.records import Mode
-from swarmbus.features.recovery.workflows.report import ENABLE_COMMAND, fetch_checked_report, fetch_report
+from swarmbus.features.recovery.messages import BackedUpItem, BackupGap, BackupReport, CopyState
+from swarmbus.features.recovery.records import INACTIVE_MODES, Mode
+from swarmbus.features.recovery.workflows.report import fetch_checked_report, fetch_report, reveal_server
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model import parsing
 from swarmbus.kit.model.syntax.time_format import format_time_ago, format_timestamp
 
-_HEADLINES: Final[dict[str, str]] = {
-    Mode.DISABLED: f"cluster backups are not enabled: run `{ENABLE_COMMAND}`",
-    Mode.RECOVERING: "cluster backups start when `swarmctl backup recover` has finished",
-    Mode.REHEARSAL: "this cluster is a rehearsal, so it writes no backups",
-    Mode.RESTORED: "cluster backups are paused after a restore: run `swarmctl backup enable --kit FILE`",
-}
+_STYLES: Final = {CopyState.CURRENT: TextStyle.GOOD, CopyState.FAILING: TextStyle.BAD}
 
 
 @declare_command(
@@ -121,43 +116,37 @@ def _to_json(entry: BackedUpItem | BackupGap) -> dict[str, object]:
 
 
 async def _fetch_destination(context: Context) -> str:
-    from swarmbus.features.recovery.workflows.settings import fetch_settings  # noqa: PLC0415 - slow to import
+    from swarmbus.features.recovery.workflows.settings import fetch_destination  # noqa: PLC0415 - slow to import
 
-    settings = await fetch_settings(context) if await context.is_admin() else None
-    return "" if settings is None else settings.to
+    return await fetch_destination(context)
 
 
 def _print_report(context: Context, report: BackupReport, to: str) -> None:
     output, is_enabled = context.output, report.mode == Mode.ENABLED
-    output.print_line(_HEADLINES.get(report.mode) or f"cluster backups are {report.mode}" + (f": {to}" if to else ""))
+    report = reveal_server(report, to)
+    output.print_line(
+        ": ".join(filter(None, INACTIVE_MODES.get(report.mode, (f"cluster backups are {report.mode}", to))))
+    )
     output.print_line()
     rows = (
         (
             each.kind,
             each.name,
             f"{format_timestamp(each.as_of)} ({format_time_ago(each.as_of, report.at)})" if each.as_of else "-",
-            _format_state(each) if is_enabled else "not covered",
+            TableCell(each.state, _STYLES.get(each.state, TextStyle.WAITING)) if is_enabled else CopyState.NOT_COVERED,
         )
         for each in report.items
     )
     output.table(("KIND", "NAME", "AS OF", "STATUS"), rows)
     failing = list({each.problem: each for each in report.items if each.is_failing and is_enabled}.values())
-    # The leader hides the server, because viewers receive the same report.
-    server = to.rpartition("://")[2].partition("/")[0].rpartition("@")[2] or "DESTINATION"
     for heading, entries in (("Failing:", failing), ("Gaps:", report.gaps)):
         if entries:
             output.print_line()
             output.print_line(heading)
         for entry in entries:
-            output.print_line(replace_control_chars(f"  {entry.problem.replace('DESTINATION', server)}"))
+            output.print_line(replace_control_chars(f"  {entry.problem}"))
             if entry.remedy:
                 output.print_line(replace_control_chars(f"    hint: {entry.remedy}"))
-
-
-def _format_state(item: BackedUpItem) -> TableCell:
-    if item.problem:
-        return TableCell("has a gap", TextStyle.WAITING) if item.is_warning else TableCell("failing", TextStyle.BAD)
-    return TableCell("copying", TextStyle.WAITING) if item.is_copying else TableCell("current", TextStyle.GOOD)
 
 
 COMMANDS = (

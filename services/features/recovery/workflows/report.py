@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmbus.client.client import call_method
 from swarmbus.features.recovery.messages import GET_REPORT, BackupReport, ReportRequest
 from swarmbus.kit.errors import DeadlineExceeded
 from swarmbus.operations.context import Context
 
-ENABLE_COMMAND: Final = "swarmctl backup enable s3://HOST/BUCKET --kit ~/recovery.kit"
 _POLL_S: Final = 0.25
 _QUIET_S: Final = 5.0
 _CHECK_TIMEOUT_S: Final = 4500.0
@@ -19,6 +20,16 @@ _CHECK_TIMEOUT_S: Final = 4500.0
 
 async def fetch_report(context: Context, checked_since: float = 0.0) -> BackupReport:
     return await call_method(context.client, GET_REPORT, ReportRequest(checked_since=checked_since))
+
+
+def reveal_server(report: BackupReport, to: str) -> BackupReport:
+    """Name the destination's server, which the leader hides because viewers receive the same report."""
+    server = to.rpartition("://")[2].partition("/")[0].rpartition("@")[2] or "DESTINATION"
+    return replace(
+        report,
+        items=tuple(replace(each, problem=each.problem.replace("DESTINATION", server)) for each in report.items),
+        gaps=tuple(replace(each, problem=each.problem.replace("DESTINATION", server)) for each in report.gaps),
+    )
 
 
 async def fetch_checked_report(context: Context) -> BackupReport:

@@ -47,6 +47,12 @@ async def fetch_settings(context: Context) -> Settings | None:
     return await fetch_record(context, Settings)
 
 
+async def fetch_destination(context: Context) -> str:
+    """Return the destination, or an empty string if there is none, or if the user isn't an admin."""
+    settings = await fetch_settings(context) if await context.is_admin() else None
+    return "" if settings is None else settings.to
+
+
 async def write_record(context: Context, record: Record) -> None:
     resources, spec = context.client.resources, encode_record(record)
     try:

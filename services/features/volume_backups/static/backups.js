@@ -1,9 +1,9 @@
 // The backups in a volume's panel: their list, the restore command, and the form that schedules them.
 
-import { button, el, statusIcon } from "./dom.js";
+import { button, el, statusIcon, withInlineCode } from "./dom.js";
 import { copyBox } from "./lists.js";
 import { runAction, confirm, toast } from "./dialogs.js";
-import { request, hasRole, restart } from "./api.js";
+import { request, can, canEdit, restart } from "./api.js";
 import { bytes, formatRelativeTime, ZONE } from "./format.js";
 import { extend } from "./extensions.js";
 
@@ -14,7 +14,7 @@ const backupRow = (volume, saved, now) =>
     statusIcon("good", "backed up"),
     el("span", {}, formatRelativeTime(saved.at, now)),
     el("span", { class: "faint" }, bytes(saved.size)),
-    hasRole("admin") &&
+    canEdit(volume) &&
       button("Restore…", () => showRestoreCommand(volume, saved, now), {
         "aria-label": `Restore the backup from ${formatRelativeTime(saved.at, now)}`,
       }),
@@ -29,8 +29,10 @@ function showRestoreCommand({ name }, { id, at }, now) {
   ]);
 }
 
-const DESTINATION_HINT =
-  "s3://HOST/BUCKET, sftp://USER@HOST/DIRECTORY, or NODE:/DIRECTORY for a directory on another node.";
+// The form has no field for credentials, so it suggests only the destination that needs none.
+const destinationHint = (name) =>
+  `A directory on another node. For S3, store the access key in two secrets, and run \`swarmctl volume backup ${name} ` +
+  "--to s3://HOST/BUCKET --secret AWS_ACCESS_KEY_ID=SECRET --secret AWS_SECRET_ACCESS_KEY=SECRET`.";
 function backupForm({ name }) {
   const submit = (event) => {
     event.preventDefault();
@@ -49,34 +51,29 @@ function backupForm({ name }) {
       "label",
       {},
       "Destination",
-      input({ name: "to", placeholder: "s3://HOST/BUCKET", "aria-describedby": "places-of-backups" }),
+      input({ name: "to", placeholder: "NODE:/DIRECTORY", "aria-describedby": "places-of-backups" }),
     ),
-    el("small", { id: "places-of-backups" }, DESTINATION_HINT),
+    el("small", { id: "places-of-backups" }, withInlineCode(destinationHint(name))),
     el("label", {}, "Time", input({ name: "at", type: "time", value: "03:00" })),
     el("button", { class: "first" }, "Enable backups"),
   );
 }
 
 function backups(volume, { now }) {
-  const { backup } = volume,
-    needsBackup = volume.kept && !volume.system;
-  return [
-    backup
-      ? el(
-          "ul",
-          {},
-          backup.saved.map((entry) => backupRow(volume, entry, now)),
-        )
-      : needsBackup &&
-        el("p", { class: "none" }, "Without a backup, the data can't be recovered if this volume is lost."),
-    !backup && needsBackup && hasRole("admin") && backupForm(volume),
-  ];
+  const { backup, kept, system, managed } = volume;
+  if (!backup) return kept && !system && !managed && canEdit(volume) && backupForm(volume);
+  return el(
+    "ul",
+    {},
+    backup.saved.map((entry) => backupRow(volume, entry, now)),
+  );
 }
 
 extend({
   volumeSections: backups,
-  volumeActions: ({ name, backup }) =>
-    backup &&
-    hasRole("operator") &&
-    button("Back up now", () => runAction(() => restart(backup.job), `Backing up ${name}`), { class: "first" }),
+  volumeActions: (volume) =>
+    can(volume, "back up") &&
+    button("Back up now", () => runAction(() => restart(volume.backup.job), `Backing up ${volume.name}`), {
+      class: "first",
+    }),
 });

@@ -27,7 +27,7 @@ from swarmbus.kit.model.previous_release.finding_text import (
 )
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import UPDATES_IN_PROGRESS, Availability
-from swarmbus.kit.model.status.health_summary import DONE, GOOD, RANKS, WAIT, Counts
+from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, Counts
 from swarmbus.kit.model.status.remedy import SuggestedCommand
 from swarmbus.kit.model.value import Value
 
@@ -200,6 +200,17 @@ def as_final(finding: Issue) -> Issue:
 def group_by_object(issues: Iterable[Issue]) -> Mapping[str, Sequence[Issue]]:
     """Return the issues by the ID of their service or node."""
     return group_values((issue.object_id, issue) for issue in issues)
+
+
+def select_stack_issues(issues: Sequence[Issue], stack: str) -> tuple[Issue, ...]:
+    """Return a stack's issues and their root causes."""
+    keys = {key for issue in issues if issue.stack == stack for key in (issue.key, issue.caused_by)}
+    return tuple(issue for issue in issues if issue.key in keys)
+
+
+def list_failing_ids(issues: Iterable[Issue]) -> set[str]:
+    """Return the IDs of the services whose own tasks are failing."""
+    return {issue.object_id for issue in issues if issue.severity == BAD and issue.kind == "service"}
 
 
 def summarize_issues(issues: Sequence[Issue]) -> tuple[str, str]:
