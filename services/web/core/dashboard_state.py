@@ -20,11 +20,11 @@ from swarmbus.kit.model.objects import Node, Service, SpecVersion, Task, get_spe
 from swarmbus.kit.model.published_addresses import list_published_addresses
 from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.specs import PortConfig, Replicated, Resources, get_argv, is_job
+from swarmbus.kit.model.stack_status import STOPPED
 from swarmbus.kit.model.states import Reachability, TaskState
 from swarmbus.kit.model.status import health_summary, node_status_messages
 from swarmbus.kit.model.status.issues import Issue, group_by_object, summarize_node, summarize_service
 from swarmbus.kit.model.status.short_references import shorten_references
-from swarmbus.kit.model.status.stack_status import STOPPED
 from swarmbus.kit.model.status.status_reasons import get_task_reason
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.syntax.image_names import format_image

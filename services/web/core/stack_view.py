@@ -5,15 +5,15 @@ Invariant: a stack is healthy only if it has no issue, it serves, and its last r
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.releases.records import Release, ReleaseState
+from swarmbus.kit.model.stack_status import ASLEEP, MAINTENANCE, STOPPED, is_stack_process, summarize_status
 from swarmbus.kit.model.status.health_summary import BAD, DONE, GOOD, RANKS, WAIT, WARN
 from swarmbus.kit.model.status.issues import Issue, list_failing_ids, select_stack_issues
-from swarmbus.kit.model.status.stack_status import ASLEEP, MAINTENANCE, STOPPED, is_stack_process, summarize_status
 from swarmbus.kit.model.text import format_names
 from swarmbus.kit.model.workloads.app_variables import is_app_process
 from swarmbus.spec.json import Json
@@ -47,7 +47,7 @@ def build_stack_rows(
         is_failing = any(row["id"] in failing_ids for row in rows)
         status = summarize_status(app or deployed, counts, release, is_failing=is_failing)
         if own := [issue for issue in listed if issue.stack == name]:
-            health, text = _describe_issues(name, own)
+            health, text = _describe_issues(own)
         elif unknown:
             health, text = WARN, "the cluster's health is unknown"
         elif release is not None and release.state.is_active:
@@ -55,10 +55,10 @@ def build_stack_rows(
         elif not deployed:
             health, text = (
                 DONE,
-                f"nothing is deployed except {_join_names('', (x['name'] for x in rows or members[name]))}",
+                f"nothing is deployed except {format_names((x['name'] for x in rows or members[name]), 3)}",
             )
         else:
-            health, text = _describe_services(name, status, rows, release)
+            health, text = _describe_services(status, rows, release)
         if app or status in _IDLE_TEXTS:
             text = f"{status}: {text}"
         keys = [*unknown, *map(format_issue_key, listed)]
@@ -67,23 +67,19 @@ def build_stack_rows(
     return found
 
 
-def _describe_issues(stack: str, issues: Sequence[Issue]) -> tuple[str, str]:
+def _describe_issues(issues: Sequence[Issue]) -> tuple[str, str]:
     health = min((issue.severity for issue in issues), key=RANKS.__getitem__)
     names = {issue.name for issue in issues if issue.severity == health}
     singular, plural = ("is failing", "are failing") if health == BAD else ("needs attention", "need attention")
-    return health, f"{_join_names(stack, names)} {singular if len(names) == 1 else plural}"
+    return health, f"{format_names(sorted(names), 3)} {singular if len(names) == 1 else plural}"
 
 
-def _describe_services(stack: str, status: str, rows: Sequence[Json], release: Release | None) -> tuple[str, str]:
+def _describe_services(status: str, rows: Sequence[Json], release: Release | None) -> tuple[str, str]:
     if status in _IDLE_TEXTS:
         return _IDLE_TEXTS[status]
     if waiting := [row["name"] for row in rows if row["standing"] == WAIT]:
-        return WAIT, f"{_join_names(stack, waiting)} {'is' if len(waiting) == 1 else 'are'} in progress"
+        return WAIT, f"{format_names(waiting, 3)} {'is' if len(waiting) == 1 else 'are'} in progress"
     if release is not None and release.state in {ReleaseState.FAILED, ReleaseState.ROLLED_BACK}:
         outcome = "failed" if release.state is ReleaseState.FAILED else "was rolled back"
         return DONE, f"release {release.number} {outcome}"  # A later change of its services has resolved its issue.
     return GOOD, describe_healthy_services(rows)
-
-
-def _join_names(stack: str, names: Iterable[str]) -> str:
-    return format_names(sorted(name.removeprefix(f"{stack}_") for name in names), 3)

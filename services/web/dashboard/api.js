@@ -64,7 +64,7 @@ const ANONYMOUS = { name: "", role: "", stacks: [], ends_at: 0 };
 export const me = { ...ANONYMOUS };
 export const hasRole = (role) => ROLES.indexOf(me.role) >= ROLES.indexOf(role);
 // The server lists each row's permitted actions.
-export const can = (row, action) => Boolean(row.actions?.includes(action));
+export const can = (row, action) => hasRole("operator") && Boolean(row.actions?.includes(action));
 export const canEdit = (row) => can(row, "edit");
 
 export async function loadCurrentUser() {

@@ -19,6 +19,7 @@ from swarmbus import service_spec
 from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.host_usage import DiskUsage, HostUsage, NodeUsage, TaskUsage
 from swarmbus.kit.messages.metrics_history import MetricsPoint, ServiceMetrics
+from swarmbus.kit.messages.permitted_actions import PermittedActions
 from swarmbus.kit.messages.volumes import LocalVolumeEntry
 from swarmbus.kit.model import parsing as text
 from swarmbus.kit.model.ids import LocalVolumeId, NodeId, SecretId, ServiceId, TaskId, build_spec_version_id
@@ -55,6 +56,7 @@ from swarmbus.kit.model.syntax.image_names import SERVE_IMAGES
 from swarmbus.web.core.activity_feed import ActivityFeed
 from swarmbus.web.core.dashboard_state import build_dashboard_state
 from swarmbus.web.core.metrics_charts import summarize_current_usage
+from swarmbus.web.core.row_actions import add_row_actions
 from swarmbus.web.core.storage_view import NO_STORAGE, StorageObjects
 from swarmbus.web.shell.server import HEADERS
 from swarmbus.web.shell.static_files import create_static_response
@@ -88,6 +90,7 @@ class SampleCluster:
         objects = (self.nodes, self.services, self.statuses, self.tasks, self.specs)
         issues = (*_issues(build_dashboard_state(*objects, now=NOW)), *self.issues)
         state = build_dashboard_state(*objects, now=NOW, issues=issues, data=self.data, show_arguments=is_whole)
+        add_row_actions(state, self.services, PermittedActions(is_unrestricted=True))
         return {
             **state,
             "now": NOW,

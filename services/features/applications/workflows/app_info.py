@@ -18,9 +18,9 @@ from swarmbus.kit.model.releases.commits import find_code_release
 from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ReplicatedJob, is_job
+from swarmbus.kit.model.stack_status import is_in_maintenance, summarize_status
 from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.status.issues import list_failing_ids
-from swarmbus.kit.model.status.stack_status import is_in_maintenance, summarize_status
 from swarmbus.kit.model.status.status_text import format_status_message
 from swarmbus.kit.model.storage.local_volumes import can_mount_volume, get_volume_key
 from swarmbus.kit.model.syntax.value_parsing import format_size

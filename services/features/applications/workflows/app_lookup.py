@@ -27,8 +27,8 @@ from swarmbus.features.applications.workflows.source.stack_files import (
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.control import Filters
 from swarmbus.kit.model.objects import Service, get_stack_name
+from swarmbus.kit.model.stack_status import is_stack_process
 from swarmbus.kit.model.stacks import matches_any_stack
-from swarmbus.kit.model.status.stack_status import is_stack_process
 from swarmbus.kit.model.workloads.app_variables import PROGRAM
 from swarmbus.operations.context import Context
 from swarmbus.operations.stacks import list_stack_expiries, list_stack_services
