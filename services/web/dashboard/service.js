@@ -13,7 +13,6 @@ import { timeline } from "./timeline.js";
 import { capitalize, pluralize, formatRelativeTime, formatSchedule, formatDuration, sentence } from "./format.js";
 
 const { hasRole } = api;
-const NOTES_REFRESH_S = 5;
 
 const runRow = (run, now) =>
   el(
@@ -56,9 +55,6 @@ function statusTab(item, state) {
     current = allTasks.filter((task) => task.wanted);
   const ended = allTasks.filter((task) => !task.wanted && task.standing === "bad"),
     { schedule } = item;
-  // The notes about load and about a canary change without any change to a task, so they are read periodically.
-  const period = item.scaling || item.canary ? Math.floor(state.now / NOTES_REFRESH_S) : 0;
-  const taskVersion = [item.changed, period, ...allTasks.map((task) => task.id + task.state)].join(" ");
   const runs =
     schedule &&
     (schedule.runs.length
@@ -72,15 +68,15 @@ function statusTab(item, state) {
         )
       : el("p", { class: "none" }, "This job hasn't run yet."));
   return [
-    !(schedule && item.standing === "good") && diagnostics(item, taskVersion), // the status line shows the next run
-    item.canary && canarySection(item, state.now, notes(item, taskVersion)),
+    !(schedule && item.standing === "good") && diagnostics(item), // the status line shows the next run
+    item.canary && canarySection(item, state.now, notes(item)),
     website(item, state),
     runs,
     (!schedule || current.length > 0) &&
       section(
         "Tasks",
         describeScaling(item),
-        !item.canary && notes(item, taskVersion),
+        !item.canary && notes(item),
         item.mode === "replicated" && api.can(item, "scale") && scaleControl(item),
         tasks(current, state.now),
       ),

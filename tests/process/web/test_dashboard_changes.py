@@ -254,7 +254,7 @@ def test_secrets_and_configs_are_created_and_replaced_without_showing_secret(
         open_details(page, f"my-{kind}")
         expect(page.locator("#panel textarea")).to_have_value("" if kind == "secret" else "grüße 1")
         page.locator("#panel textarea").fill("grüße 2")
-        page.locator("#panel form button").click()
+        page.locator("#panel form button").first.click()
         expect(page.locator("#toast")).to_have_text(f"Saved a new version of my-{kind}.")
         page.locator("#close").click()
     secrets = sorted(dashboard.web.server.state.secrets.values(), key=lambda each: each.number)
