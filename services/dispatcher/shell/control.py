@@ -119,7 +119,9 @@ class ControlApi:
         table.on_call(diagnosis.HISTORY, self._get_object_history)
         self._requests.list(diagnosis.WHY, self._diagnose_object)
         self._requests.list(issues.LIST_ISSUES, self._list_issues)
-        self._requests.check(LIST_PERMITTED_ACTIONS, lambda _, user: list_permitted_actions(self._state, user))
+        self._requests.check(
+            LIST_PERMITTED_ACTIONS, lambda _, user: list_permitted_actions(self._state, user), "actions"
+        )
         self._requests.read(NODE_USAGE, lambda _: NodeUsageList(nodes=self._requests.leader.list_node_usage()))
 
     async def _list_apps(self, context: Context, request: ListAppsRequest) -> AppList:

@@ -215,12 +215,18 @@ class RequestProcessor:
         self.table.on_call(method, handle)
 
     def check[RequestT: Value, ReplyT: Value](
-        self, method: Call[RequestT, ReplyT], start: Callable[[RequestT, User | None], Slices[ReplyT]]
+        self,
+        method: Call[RequestT, ReplyT],
+        start: Callable[[RequestT, User | None], Slices[ReplyT]],
+        queue: str = "",
     ) -> None:
-        """Register a method that checks a plan. After each time slice, it leaves as much time for other work."""
+        """Register a method that checks a plan. After each time slice, it leaves as much time for other work.
+
+        Without a ``queue`` of its own, it waits with the user's writes.
+        """
 
         async def handle(context: Context, request: RequestT) -> ReplyT:
-            async with self._get_user_lock(context):
+            async with self._get_user_lock(context, queue):
                 await self.readable(stale=False, remaining_s=context.remaining_s)
                 self._check_safe_mode(method.name)
                 clock = asyncio.get_running_loop().time
@@ -415,11 +421,11 @@ class RequestProcessor:
         await self._reads.reached(result.version)
         return result
 
-    def _get_user_lock(self, context: Context) -> asyncio.Lock:
+    def _get_user_lock(self, context: Context, queue: str = "") -> asyncio.Lock:
         """Return a lock that keeps a user's queued requests from delaying other users. Admins never wait for theirs."""
         with suppress(Unauthenticated):  # The state may not be loaded yet. The leader looks up the user again.
             if (user := find_user(self.state, context.caller.addr)) is not None:
-                return self._user_locks.setdefault(user.name, asyncio.Lock())
+                return self._user_locks.setdefault(f"{user.name} {queue}", asyncio.Lock())
         return asyncio.Lock()
 
     @asynccontextmanager

@@ -16,6 +16,8 @@ from swarmbus.web.shell.context import HandlerContext, json_response
 from swarmbus.web.shell.leader_reads import read_from_leader
 from swarmbus.web.shell.web_part import Route, WebPart
 
+TIMEOUT_S = 8.0
+
 
 async def _get_coverage(context: HandlerContext, request: web.Request) -> web.StreamResponse:
     """Return the coverage by kind and ID: that of one stack's data, or else that of all data."""
@@ -23,7 +25,7 @@ async def _get_coverage(context: HandlerContext, request: web.Request) -> web.St
 
     context.require_write_access(request, "details of backups")
     workflow = Context(context.client, CallbackReporter(None), context.clock)
-    coverage = await read_from_leader(fetch_coverage(workflow))
+    coverage = await read_from_leader(fetch_coverage(workflow), TIMEOUT_S)
     if coverage is None:
         return json_response({"message": "the cluster's leader is not responding"}, status=503)
     if stack := request.query.get("stack"):

@@ -107,15 +107,15 @@ def _find_site(spec: ServiceSpec) -> int | None:
 
 
 def _apply_site_changes(spec: ServiceSpec, changes: Changes, text: Mapping[str, str]) -> ServiceSpec:
-    """Edit the port that has a domain. A first domain takes over a web port, or else a port with its target."""
+    """Edit the port that has a domain. A first domain takes over a port with its target, and so its protections."""
     ports, routed, at = list(spec.endpoint.ports), _list_routed_ports(spec), _find_site(spec)
     target = parse_int(text["inside"] or str(_HTTP_PORT), "Target port")
     published, other = (_HTTPS_PORT, _HTTP_PORT) if text["certificate"] else (_HTTP_PORT, _HTTPS_PORT)
     edited = changes.keys() & {"host", "certificate"}
     if at is None:
         edited = {"host", "certificate"}
-        found = [each for each, port in routed.items() if port.published_port == published]
-        found += [each for each, port in routed.items() if port.target_port == target]
+        found = [each for each, port in routed.items() if port.target_port == target]
+        found.sort(key=lambda each: ports[each].published_port != published)
         at = found[0] if found else len(ports)
         ports += [] if found else [PortConfig(target_port=target)]
         ports[at] = replace(ports[at], published_port=published)

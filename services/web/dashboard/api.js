@@ -67,13 +67,13 @@ export const hasRole = (role) => ROLES.indexOf(me.role) >= ROLES.indexOf(role);
 export const can = (row, action) => hasRole("operator") && Boolean(row.actions?.includes(action));
 export const canEdit = (row) => can(row, "edit");
 
+// An outage doesn't change the user, whose drafts and forms then stay.
 export async function loadCurrentUser() {
-  let user = ANONYMOUS;
-  try {
-    user = await request("GET", "/ui/me");
-  } finally {
-    Object.assign(me, user, { name: user.name || user.role }); // the node token has no user name
-  }
+  const user = await request("GET", "/ui/me").catch((error) => {
+    if (error.cause === 401) Object.assign(me, ANONYMOUS);
+    throw error;
+  });
+  Object.assign(me, user, { name: user.name || user.role }); // the node token has no user name
 }
 
 // Accepts a token, or a whole credential file that contains one.
@@ -122,7 +122,6 @@ export function scopedName(name, stack) {
 // -- Object details
 
 const path = (id) => `/services/${encodeURIComponent(id)}`;
-export const diagnose = (id) => request("GET", `/ui/why/${encodeURIComponent(id)}`);
 export const versions = (id) => request("GET", `/ui/versions/${encodeURIComponent(id)}`);
 export const settings = (id) => request("GET", `/ui/settings/${encodeURIComponent(id)}`);
 export const metrics = (id, range) => request("GET", `/ui/metrics/${encodeURIComponent(id)}?range=${range}`);

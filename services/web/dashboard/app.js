@@ -190,11 +190,16 @@ async function listen() {
   while (true) {
     streamController = new AbortController();
     const { signal } = streamController;
-    const { role } = api.me;
+    const { role, name } = api.me;
     api
       .loadCurrentUser()
       .catch(() => {})
       .then(() => {
+        if (name && name !== api.me.name) {
+          discardAllDrafts();
+          currentPage = null;
+          panel.reset();
+        }
         if (!role && api.me.role && !byId("place").querySelector("form")) currentPage = null; // a form needs a role
         renderUserMenu();
         render();

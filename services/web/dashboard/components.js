@@ -3,7 +3,7 @@
 import { el, statusIcon, withInlineCode } from "./dom.js";
 import { liveQuery } from "./query_cache.js";
 import { address, link } from "./lists.js";
-import { can, diagnose } from "./api.js";
+import { can } from "./api.js";
 import { ago, capitalize, endSentence, formatDuration, sentence } from "./format.js";
 import { renderExtensions } from "./extensions.js";
 
@@ -134,7 +134,7 @@ function finding({ subject, is_group: isGroup, waits_for: cause, outcome, mend: 
   return reason(subject, outcome || `${verb} for ${cause}`, remedy);
 }
 
-const readDiagnosis = ({ id }) => liveQuery(`why ${id}`, () => diagnose(id)) ?? {};
+export const readDiagnosis = ({ id }) => liveQuery(`/ui/why/${encodeURIComponent(id)}`) ?? {};
 
 // Explanations that aren't problems, such as the reason for the number of replicas.
 export function notes(item) {
@@ -144,7 +144,8 @@ export function notes(item) {
 }
 
 export function diagnostics(item) {
-  const { issues = [], findings: all = [], last_words: logLines = [] } = readDiagnosis(item);
+  const { issues = [], findings: all = [], last_words: logLines = [], loadError } = readDiagnosis(item);
+  if (loadError) return el("p", { class: "none" }, loadError);
   // The progress of a canary release has its own section.
   const findings = all.filter((entry) => !entry.in_issue && !(item.canary && entry.waits_for.endsWith(item.update)));
   if (!issues.length && !findings.length && !logLines.length) return "";

@@ -85,21 +85,17 @@ function readChanges(form, values) {
 
 // -- Conflicts
 
-// Finds each edited row among another user's rows: by all its cells, or else by one that identifies it.
+// Finds each edited row among another user's rows: by all its cells, or else by those that identify it.
 function rebaseRows(changes, before, after, keyColumns) {
-  const free = new Set(after.keys());
-  const find = (cells, columns) => [...free].find((at) => columns.every((each) => after[at][each] === cells[each]));
-  const originals = before.map((cells) => {
-    const at = find(cells, [...cells.keys()]);
-    free.delete(at);
-    return at;
-  });
+  const list = (cells, columns) => [...after.keys()].filter((at) => columns.every((x) => after[at][x] === cells[x]));
   return changes.flatMap(({ at, cells }) => {
     const old = before[at] ?? cells,
-      found = originals[at] ?? keyColumns.map((column) => find(old, [column])).find((each) => each !== undefined);
-    free.delete(found);
-    if (found !== undefined) return [{ at: found, cells }];
-    return cells ? [{ cells: cells.map((cell, column) => cell ?? old[column]) }] : [];
+      same = at === undefined ? [] : list(old, [...old.keys()]),
+      found = same.length || !old[keyColumns[0]] ? same : list(old, keyColumns);
+    if (found.length === 1) return [{ at: found[0], cells }];
+    if (!found.length && (at === undefined || !cells)) return cells ? [{ cells }] : [];
+    // Adding the row again would drop what the form doesn't show, such as a port's password.
+    throw new Error("Another change has removed or replaced a row that you edited. Discard your changes to see it.");
   });
 }
 
@@ -129,9 +125,10 @@ function buildEditor(options, { read, changes: restored, isSent }, reload) {
   const plan = el("div", { role: "status" }),
     problem = el("p", { class: "bad", role: "alert" }),
     submit = el("button", { class: "first", disabled: true }, verb),
+    retry = button("Preview again", () => loadPreview(), { hidden: true }),
     discard = button("Discard changes", reload, { class: "plain" });
   const notice = isSent && el("p", { class: "warn" }, "An update was rolled back. The form has your last changes.");
-  const { form, parts } = options.build(read.values, [notice, plan, problem], [submit, discard]);
+  const { form, parts } = options.build(read.values, [notice, plan, problem], [submit, retry, discard]);
   fill(form, read.values, restored);
   let timer = 0,
     changes = null,
@@ -147,6 +144,7 @@ function buildEditor(options, { read, changes: restored, isSent }, reload) {
   function show(next, error = "") {
     const hasConflict = Boolean(next) && next.read !== read;
     previewed = next;
+    retry.hidden = Boolean(next);
     plan.replaceChildren(
       ...(hasConflict
         ? [
@@ -221,7 +219,10 @@ export async function openEditor(container, options) {
   try {
     const read = await request("GET", `/ui/form/${options.path}`);
     let draft = loadDraft(options.path);
-    if (draft?.isSent && draft.read.version !== read.version && !read.is_rolled_back) draft = null;
+    if (draft?.isSent && !(read.is_rolled_back && read.version === draft.read.version)) {
+      discardDraft(options.path);
+      draft = null;
+    }
     container.replaceChildren(...buildEditor(options, draft ?? { read, changes: options.presets ?? {} }, reload));
   } catch (error) {
     container.replaceChildren(el("p", { class: "bad" }, error.message));

@@ -7,13 +7,14 @@ import { requestRender } from "./lists.js";
 const cache = new Map();
 let round = 0;
 
-// Reads again when `version` changes. It sends one request at a time, so a slow server still gets to respond.
+// Reads again when `version` changes, and after a failure. One request at a time lets even a slow server respond.
 export function cachedQuery(key, version, read) {
   if (!cache.has(key)) cache.set(key, {});
   const entry = cache.get(key);
   entry.isUsed = true;
-  if (!entry.isLoading && entry.version !== version) {
-    Object.assign(entry, { version, isLoading: true });
+  const isDue = entry.version !== version || (entry.value?.loadError && entry.round !== round);
+  if (isDue && !entry.isLoading) {
+    Object.assign(entry, { version, round, isLoading: true });
     read()
       .catch((error) => ({ loadError: error.message }))
       .then((value) => {

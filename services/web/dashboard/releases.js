@@ -25,8 +25,8 @@ const readOnce = (path, version) => cachedQuery(path, version, () => api.request
 
 // The server tries each rollback, so this is read again only after a change to the stack.
 function queryRollbacks(subject, { name, services }, [latest]) {
-  const version = [latest.id, latest.state, ...services.map((each) => each.changed)].join(" ");
-  return api.hasRole("operator") ? readOnce(releasesPath(name, subject), version) : undefined;
+  const version = [latest.id, latest.state, ...services.map((each) => each.version)].join(" ");
+  return api.hasRole("operator") && latest.standing !== "wait" ? readOnce(releasesPath(name, subject), version) : undefined;
 }
 
 // Returns a release's errors and file, if it has failed and the user may read them.
@@ -159,12 +159,13 @@ function rollbackLink({ rollback_stack: stack }) {
 }
 
 async function confirmRemoval(name) {
-  const { removed, kept } = await changeStack("plan-remove", { stack: name });
+  const { removed, kept, running } = await changeStack("plan-remove", { stack: name });
   const items = (lines) => lines.map((line) => el("li", {}, withInlineCode(line)));
   const list = (title, lines) => lines.length > 0 && section(title, el("ul", {}, items(lines)));
   const effects = el("div", { class: "effects" }, list("Removes", removed), list("Keeps", kept));
   if (!removed.length) return confirm(`Stack ${name} has nothing to remove`, effects);
-  return confirm(`Remove stack ${name}?`, effects, "Remove", () => changeStack("remove", { stack: name }), `Removed ${name}`);
+  const remove = () => changeStack("remove", { stack: name, running });
+  return confirm(`Remove stack ${name}?`, effects, "Remove", remove, `Removed ${name}`);
 }
 
 // An application has its own removal, which also deletes its data.

@@ -1,10 +1,10 @@
 // The service detail panel: status, diagnostics, tasks or job runs, version history, and actions.
 
 import { button, el, statusIcon, withInlineCode } from "./dom.js";
-import { cachedQuery, liveQuery } from "./query_cache.js";
+import { cachedQuery } from "./query_cache.js";
 import { address, certificateOf, menu, endpoints, shortName, tasksOf, formatUsage } from "./lists.js";
 import { logs } from "./logs.js";
-import { diffList, propertyList, diagnostics, notes, renderPreview, section, tasks } from "./components.js";
+import { diffList, propertyList, diagnostics, notes, readDiagnosis, renderPreview, section, tasks } from "./components.js";
 import { runAction, confirm } from "./dialogs.js";
 import * as api from "./api.js";
 import { metricsTab } from "./metrics.js";
@@ -185,7 +185,7 @@ async function confirmRemoval(item) {
 
 function editActions(item) {
   const id = encodeURIComponent(item.id),
-    { rollback } = liveQuery(`/ui/why/${id}`) ?? {};
+    { rollback } = readDiagnosis(item);
   const showReleases = () => (location.hash = address("stack", item.stack, "releases"));
   return [
     el("a", { class: "button", href: `#/new/service/${id}` }, "Edit"),

@@ -168,7 +168,7 @@ function networkingSection(values, existing, state, networks) {
         field("Target port", number("inside", { placeholder: "80" })),
       ),
     ),
-    showWhen("reach", "port", rowList("ports", "Ports (published and target)", "Add a port", portRow, [0, 1])),
+    showWhen("reach", "port", rowList("ports", "Ports (published and target)", "Add a port", portRow, [0, 2])),
     !existing &&
       networks.length > 0 &&
       field(
@@ -193,7 +193,7 @@ const formSections = (values, existing, state, { networks, nodes }) => [
     "Configuration and storage",
     checkboxGroup("Secrets", "secret:", state.secrets, values),
     checkboxGroup("Configs", "config:", state.configs, values),
-    rowList("volumes", "Volumes (persistent storage)", "Add a volume", volumeRow, [0, 1]),
+    rowList("volumes", "Volumes (persistent storage)", "Add a volume", volumeRow, [1]),
     datalist(
       "volumes",
       state.volumes.map(({ name }) => name),

@@ -1,6 +1,7 @@
 // Requests for stacks and their releases.
 
-import { request } from "./api.js";
+import { preview, request } from "./api.js";
 
 export const releasesPath = (name, ...parts) => ["/ui/releases", encodeURIComponent(name), ...parts].join("/");
-export const stack = (verb, body) => request("POST", `/ui/stack/${verb}`, body);
+export const stack = (verb, body) =>
+  verb.startsWith("plan") ? preview(`/ui/stack/${verb}`, body) : request("POST", `/ui/stack/${verb}`, body);

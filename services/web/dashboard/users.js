@@ -130,7 +130,7 @@ const createUser = submitHandler(async ({ name, role, days, stacks }) => {
 const userForm = () =>
   el(
     "form",
-    { class: "inline", "aria-label": "Add a user", onsubmit: createUser },
+    { class: "inline", id: "new-user", "aria-label": "Add a user", onsubmit: createUser },
     field("Name", el("input", { name: "name", autocomplete: "off", required: true })),
     accessFields(),
     lifetimeField(),
@@ -176,7 +176,7 @@ export function usersPage({ now }) {
   if (!hasRole("admin")) return accountPage({ now });
   const users = liveQuery("/ui/people");
   if (!users) return [title("", "Users")];
-  if (users.loadError) return [title("warn", users.loadError)];
+  if (users.loadError) return [title("warn", users.loadError), userForm()];
   const active = users.filter((user) => user.until > now),
     [expiring] = active.filter((user) => user.until - now < SOON_S);
   const text =

@@ -57,7 +57,6 @@ class DashboardHandlers:
             ("GET", "/", self.serve_index_page),
             ("GET", "/ui/pictures", self.stream_cluster_state),
             ("GET", "/ui/logs", self.logs),
-            ("GET", "/ui/rights", self.get_caller_permissions),
             ("GET", "/ui/me", self.get_current_user),
             ("GET", "/ui/why/{ref}", self.why),
             ("GET", "/ui/versions/{ref}", self.list_service_versions),
@@ -87,9 +86,6 @@ class DashboardHandlers:
 
     async def serve_static_file(self, request: web.Request) -> web.StreamResponse:
         return create_static_response(request.match_info["name"])
-
-    async def get_caller_permissions(self, request: web.Request) -> web.StreamResponse:
-        return json_response({"change": self._context.has_write_access(request), "token": bool(self._context.token)})
 
     async def get_current_user(self, request: web.Request) -> web.StreamResponse:
         """Return the signed-in user.

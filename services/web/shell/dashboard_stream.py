@@ -13,7 +13,7 @@ from swarmbus.kit.messages.control import CallerInfo
 from swarmbus.kit.model.grouping import group_values
 from swarmbus.kit.model.liveness import is_leader_node
 from swarmbus.kit.model.objects import Service, get_stack_name
-from swarmbus.kit.model.releases.records import Release, ReleaseState
+from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.status.health_summary import GOOD
 from swarmbus.kit.model.status.issues import Issue
 from swarmbus.kit.runtime.clock import Clock
@@ -44,7 +44,7 @@ Local volumes aren't listed, but a change to one also changes its service or tas
 class NewestReleases:
     """Caches the newest release of each stack, so that an update doesn't need a request for every stack.
 
-    A release that has succeeded stays the newest until a service of its stack changes, which each release does first.
+    A release that has finished stays the newest until a service of its stack changes, which each release does first.
     """
 
     def __init__(self, client: Client) -> None:
@@ -54,7 +54,7 @@ class NewestReleases:
 
     async def read(self, services: Iterable[Service]) -> Mapping[str, Release]:
         versions = group_values((stack, each.meta.version) for each in services if (stack := get_stack_name(each)))
-        unsettled = {stack for stack, each in self._newest.items() if each.state is not ReleaseState.SUCCEEDED}
+        unsettled = {stack for stack, each in self._newest.items() if each.state.is_active}
         due = [stack for stack in versions if stack in unsettled or versions[stack] != self._versions.get(stack)]
         self._versions, self._newest = versions, {x: each for x, each in self._newest.items() if x in versions}
         for batch in batched(due, RELEASE_READS_MAX, strict=False):

@@ -16,10 +16,10 @@ from swarmbus.kit.model.security.users import UserRole
 LEADER_TIMEOUT_S = 2.0
 
 
-async def read_from_leader[ReplyT](read: Awaitable[ReplyT]) -> ReplyT | None:
+async def read_from_leader[ReplyT](read: Awaitable[ReplyT], timeout_s: float = LEADER_TIMEOUT_S) -> ReplyT | None:
     """Return the result of a read, or None if the leader is unreachable or in safe mode."""
     try:
-        async with asyncio.timeout(LEADER_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             return await read
     except TimeoutError, Unavailable, DeadlineExceeded, FailedPrecondition:
         return None

@@ -44,7 +44,7 @@ from swarmbus.releases.core.editable_file import (
 from swarmbus.releases.workflows.deploying.stack_removal import describe_stack_removal
 from swarmbus.releases.workflows.planning import change_text
 from swarmbus.releases.workflows.rollback import rollback_choices
-from swarmbus.spec.json import BadRequest, Json, read_object_strictly
+from swarmbus.spec.json import BadRequest, Json
 from swarmbus.web.shell.commands import validate_name
 from swarmbus.web.shell.context import HandlerContext, json_response, read_json_body
 from swarmbus.web.shell.leader_reads import read_from_leader
@@ -214,8 +214,7 @@ class StackHandlers:
         reply = await self._context.client.releases.get(request.match_info["ref"], int(request.match_info["number"]))
         assert reply.plan is not None, "a release that is read by its number has a plan"
         errors = ["\n".join((each.message, *each.notes)) for each in reply.errors] + list(reply.warnings)
-        file = {"file": reply.plan.file, "built": reply.plan.built, "untrusted_author": reply.untrusted_author}
-        return json_response({"errors": errors, **file})
+        return json_response({"errors": errors, "file": reply.plan.file})
 
     async def get_build_log(self, request: web.Request) -> web.StreamResponse:
         """Return the build log of a release or, for the number 0, that of a failed build. It is empty if none exists."""
@@ -287,13 +286,15 @@ class StackHandlers:
         """Return the objects that ``stack rm`` would remove and keep."""
         self._require_operator(request)
         stack = (await _parse_request(request, _StackRequest)).stack
+        running = _hash_versions(await self._list_services(stack))
         effects = await describe_stack_removal(Context(self._context.client, CallbackReporter(None)), stack)
-        return json_response(effects._asdict())
+        return json_response({**effects._asdict(), "running": running})
 
     async def remove(self, request: web.Request) -> web.StreamResponse:
         """Remove a stack and its objects."""
-        with read_object_strictly(await read_json_body(request)) as body:
-            arguments = ("stack", "rm", validate_name(body.get_str("stack"), "stack"))
+        wanted = await _parse_request(request, _StackRequest)
+        await self._check_running(wanted)
+        arguments = ("stack", "rm", wanted.stack)
         return await asyncio.shield(self._owner.spawn("remove", self._context.run_command(request, arguments)))
 
     def _require_operator(self, request: web.Request) -> None:
@@ -350,12 +351,15 @@ class StackHandlers:
         self._context.require_write_access(request)
         if wanted.follows is not None:
             _check_follows(wanted, await self._context.client.releases.list(wanted.stack))
+        await self._check_running(wanted)
+        running = self._context.run_command(request, ("stack", *command, "--detach"), file)
+        return await asyncio.shield(self._owner.spawn(command[0], running))
+
+    async def _check_running(self, wanted: _StackRequest) -> None:
         if wanted.running is not None and wanted.running != _hash_versions(await self._list_services(wanted.stack)):
             raise FailedPrecondition(
                 f"a service of stack {wanted.stack} has changed since the preview: preview the changes again"
             )
-        running = self._context.run_command(request, ("stack", *command, "--detach"), file)
-        return await asyncio.shield(self._owner.spawn(command[0], running))
 
     async def _list_services(self, stack: str) -> list[Service]:
         services = await self._context.client.services.list(Filters(labels={STACK_LABEL: stack}))

@@ -196,6 +196,12 @@ def test_form_keeps_input_and_applies_it_on_top_of_concurrent_change(client: Blo
     page.get_by_role("button", name="Discard changes").click()
     expect(page.get_by_label("Value of B")).to_have_value("2")
 
+    page.get_by_label("Value of B").fill("edited")
+    client.services.update("cache", set_variables("D=1"))
+    page.get_by_label("Value of B").fill("removed")
+    expect(page.locator(".plan")).to_contain_text("removed or replaced a row that you edited")
+    expect(page.get_by_role("button", name="Update")).to_be_disabled()
+
 
 def test_service_panel_previews_scaling_and_offers_only_useful_rollback(
     dashboard: Dashboard, client: BlockingClient, page: Page

@@ -38,7 +38,7 @@ from tests.support.running import run_async
 from tests.support.waiting import scaled
 
 HOST = "dashboard.example.org"
-READS = ("/ui/me", "/ui/rights", "/ui/pictures", "/services", "/v1.47/nodes", "/info", "/swarm", "/nowhere")
+READS = ("/ui/me", "/ui/pictures", "/services", "/v1.47/nodes", "/info", "/swarm", "/nowhere")
 
 
 class Reply(NamedTuple):

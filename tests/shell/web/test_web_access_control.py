@@ -63,7 +63,7 @@ def tcp(plain: tuple[WebHarness, int]) -> int:
 
 PUBLIC_READS = re.compile(
     r"/(|_ping|version|info|metrics|events|swarm|(nodes|services|tasks|secrets|configs|networks|volumes)(/\{ref\})?"
-    r"|containers/\{ref\}/json|ui/(login|me|rights|pictures|\{name\}|shell/\{ticket\}|(why|metrics)/\{ref\}))"
+    r"|containers/\{ref\}/json|ui/(login|me|pictures|\{name\}|shell/\{ticket\}|(why|metrics)/\{ref\}))"
 )
 
 

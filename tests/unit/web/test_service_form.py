@@ -51,6 +51,11 @@ def set_targets(*targets: str | None) -> dict[str, Any]:
             {"reach": "site", "certificate": "tls=auto"},
             build(f"{SITE},host=a.test,tls=auto"),
         ),
+        (
+            build("published=443,target=2,http", "published=81,target=1,basic-auth=users"),
+            {"reach": "site", "host": "a.test", "inside": "1"},
+            build("published=443,target=2,http", f"{SITE},host=a.test,tls=auto"),
+        ),
     ],
 )
 def test_edited_port_keeps_its_options(old: ServiceSpec, changes: dict[str, Any], new: ServiceSpec) -> None:

@@ -52,7 +52,7 @@ const createAlert = submitHandler(async ({ name, to, wait }) => {
 const alertForm = () =>
   el(
     "form",
-    { class: "inline", "aria-label": "Add an alert", onsubmit: createAlert },
+    { class: "inline", id: "new-alert", "aria-label": "Add an alert", onsubmit: createAlert },
     field("Name", el("input", { name: "name", autocomplete: "off", required: true, placeholder: "ops" })),
     field(
       "Address",

@@ -256,7 +256,9 @@ function variablesTab({ name, services }) {
   if (!tab.list?.variables) return [tab.list && el("p", { class: "none", role: "alert" }, tab.list.loadError)];
   tab.release = history?.find?.((each) => each.number === number);
   tab.isReleasing = tab.release?.standing === "wait";
-  if (tab.release?.standing === "good") changeDraft(tab, ({ edits }) => ({ edits: edits.filter((edit) => !edit.isSent) }));
+  const standing = tab.release?.standing ?? (history?.[0]?.number > number && "done");
+  const isApplied = (edit) => edit.isSent && (standing === "good" || (standing === "done" && !hasEffect(tab, edit)));
+  if (readDraft(tab).edits.some(isApplied)) changeDraft(tab, ({ edits }) => ({ edits: edits.filter((x) => !isApplied(x)) }));
   // An edit without an effect stays in the draft, because a rollback can still undo its value.
   const pending = readDraft(tab).edits.filter((edit) => hasEffect(tab, edit) && !(edit.isSent && tab.isReleasing));
   tab.edits = new Map(pending.map((edit) => [edit.name, edit]));

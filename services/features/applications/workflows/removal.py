@@ -10,7 +10,6 @@ Invariants:
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -60,7 +59,6 @@ from swarmbus.releases.workflows.deploying.retained_variables import wait_for_ex
 from swarmbus.releases.workflows.deploying.stack_removal import remove_stack
 
 EXPIRY_WAIT_S: Final = 120.0
-LAST_BACKUP_S: Final = 600.0
 
 
 class RemovalPlan(NamedTuple):
@@ -75,6 +73,8 @@ class RemovalPlan(NamedTuple):
     policies: Sequence[StoredPolicy]
     users: Sequence[User]
     """The users who have access by its name, and would get the next application with it. Only an admin sees them."""
+    backs_up: bool
+    """Whether the backups run once more, which only an admin can request."""
 
 
 async def plan_removal(context: Context, app: str) -> RemovalPlan:
@@ -98,8 +98,9 @@ async def plan_removal(context: Context, app: str) -> RemovalPlan:
     kept = [f"database {name}" for name in sorted(attached - {database.name for database in databases})]
     kept += (f"volume {key.name}" for key in shared)
     teammates = await _list_teammates(context, app)
-    plan = RemovalPlan(app, services, record, databases, volumes, kept, await fetch_policies(context), teammates)
-    if _list_own_policies(plan) and not await context.is_admin():
+    policies, is_admin = await fetch_policies(context), await context.is_admin()
+    plan = RemovalPlan(app, services, record, databases, volumes, kept, policies, teammates, backs_up=is_admin)
+    if _list_own_policies(plan) and not is_admin:
         raise PermissionDenied(f"only admins can remove the backup jobs of {app}: ask an admin")
     return plan
 
@@ -197,7 +198,7 @@ def _describe_backup(
     plan: RemovalPlan, key: VolumeKey, restore: Sequence[str], secret_flag: str, now: float, later: Iterable[str] = ()
 ) -> str:
     copies = [stored for stored in plan.policies if stored.policy.volume == key]
-    if not copies:
+    if not (copies and (plan.backs_up or any(latest_backup_time(stored.job) for stored in copies))):
         return "no backup was found, so this data is permanently lost"
     newest = max(copies, key=lambda stored: latest_backup_time(stored.job))
     source = ["--from", CLUSTER_DESTINATION if newest.policy.is_cluster else newest.policy.to]
@@ -205,6 +206,7 @@ def _describe_backup(
         source += (secret_flag, f"{variable}={secret}")
     at = latest_backup_time(newest.job)
     state = f"last backed up {format_time_ago(at, now)}" if at else "lost, unless a first backup succeeds now"
+    state += "" if plan.backs_up else ", so later writes are lost"
     commands = (swarmctl(*restore, *source, backticks=False).text, *later)
     return f"{state}; to get that back, run `{' && '.join(commands)}`"
 
@@ -233,7 +235,7 @@ async def _remove_data(context: Context, plan: RemovalPlan) -> None:
     note = context.output.print_to_stderr
     if not await wait_for_exits(context, plan.services):
         raise FailedPrecondition(f"a process of {plan.app} has not stopped, and its data remains: try again")
-    if await context.is_admin():
+    if plan.backs_up:
         await _back_up_last_writes(context, plan)
     for user in await _list_teammates(context, plan.app):
         if others := [stack for stack in user.stacks if stack != plan.app]:
@@ -273,10 +275,9 @@ async def _back_up_last_writes(context: Context, plan: RemovalPlan) -> None:
 
     async def warn_on_failure(name: str, backup: Awaitable[None]) -> None:
         try:
-            async with asyncio.timeout(LAST_BACKUP_S):
-                await backup
-        except (FailedPrecondition, NotFound, TimeoutError) as error:
-            report_warning(context, f"the last writes to {name} have no backup: {str(error) or 'it took too long'}")
+            await backup
+        except (FailedPrecondition, NotFound) as error:
+            report_warning(context, f"the last writes to {name} have no backup: {error}")
 
     for database in plan.databases:
         await warn_on_failure(database.name, back_up_database(database))

@@ -4,7 +4,7 @@
 import { button, byId, el, field, patch, withInlineCode } from "./dom.js";
 import { options, text } from "./fields.js";
 import { coverageList } from "./components.js";
-import { request, me } from "./api.js";
+import { preview as requestPreview, request, me } from "./api.js";
 import { ZONE } from "./format.js";
 
 const PREVIEW_DELAY_MS = 300;
@@ -43,7 +43,7 @@ function openDialog({ heading, verb, label, fields, read, confirmation, onStart 
     const body = read();
     [shown, awaited, submit.disabled] = [null, body, true];
     if (!body) return patch(preview);
-    const plan = await request("POST", `/ui/databases/${verb}/plan`, body).catch((error) => ({ error }));
+    const plan = await requestPreview(`/ui/databases/${verb}/plan`, body).catch((error) => ({ error }));
     if (body !== awaited) return;
     awaited = null;
     if (!isCurrent(body)) return;

@@ -19,7 +19,7 @@ from swarmbus.features.recovery.messages import STATE_KIND, BackedUpItem, Backup
 from swarmbus.features.recovery.records import INACTIVE_MODES, Mode
 from swarmbus.features.volume_backups.core.status import latest_backup_time
 from swarmbus.features.volume_backups.system_tasks import is_cluster_job, list_backup_jobs
-from swarmbus.kit.messages.volumes import LocalVolumeEntry
+from swarmbus.kit.messages.volumes import BACKUP_LOST, BACKUP_WARNING, LocalVolumeEntry
 from swarmbus.kit.model.attachments import list_attachments
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.status.health_summary import DONE, GOOD, WAIT, WARN
@@ -175,9 +175,11 @@ class DataCoverage:
                 return _build(CopyState.FAILING, problem, self._default.remedy, entry.saved_at)
             return replace(self._default, label="backed up", as_of=entry.saved_at) if entry.saved_at else self._default
         job, backup = self._jobs[key]
-        saved_at = latest_backup_time(job)
+        state = entry.backup_state if entry else ""
+        saved_at = 0.0 if state == BACKUP_LOST else latest_backup_time(job)
         if issue := next((each for each in self._issues if each.object_id == job.id), None):
-            return _build(CopyState.FAILING, issue.text, issue.remedy, saved_at)
+            is_minor = state == BACKUP_WARNING and len(backup.destination) == 1
+            return _build(CopyState.HAS_GAP if is_minor else CopyState.FAILING, issue.text, issue.remedy, saved_at)
         if len(backup.destination) == 1:
             return _build(CopyState.CURRENT if saved_at else CopyState.COPYING, as_of=saved_at)
         label = "backed up within the cluster" if saved_at else self._default.label

@@ -201,12 +201,12 @@ async def wait_for_run(
 
     Raises FailedPrecondition with the task's error.
     """
-    client, name = context.client, service.name
-    context.output.on_interrupt = context.output.on_interrupt or (
+    client, name, on_interrupt = context.client, service.name, context.output.on_interrupt
+    context.output.on_interrupt = on_interrupt or (
         f"stopped waiting; the job continues in the cluster. Run `swarmctl logs {name}` to follow its progress."
     )
     await client.services.wait(service.id, timeout_s=None, on_progress=on_progress)
-    context.output.on_interrupt = ""
+    context.output.on_interrupt = on_interrupt
     iteration = (service.job_status or JobStatus()).iteration
     tasks = [task for task in await client.services.tasks(service.id) if task.job_iteration >= iteration]
     tasks.sort(key=lambda task: task.job_iteration)
