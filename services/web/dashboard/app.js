@@ -24,7 +24,7 @@ const PAGES = extendTable("page", {
 const NAVIGATION = Object.entries(PAGES).filter(([, { label }]) => label);
 const PRESS_MS = 2000;
 const RETRY_MS = 2000;
-const STREAM_TIMEOUT_MS = 20_000; // the node sends an event every five seconds
+const STREAM_TIMEOUT_MS = 13_000; // an event is due every five seconds, and can wait for three reads from the leader
 let state = null,
   currentPage = null,
   streamController = null,

@@ -16,6 +16,7 @@ from playwright.sync_api import Browser, Page, expect
 from swarmbus import Client
 from swarmbus.client.blocking import LoopThread
 from swarmbus.kit.model.objects import LocalVolume
+from swarmbus.kit.model.security.users import UserRole, build_user_token
 from swarmbus.kit.model.storage.app_directories import NAME_SUFFIX
 from swarmbus.kit.model.storage.local_volumes import HeldVolume
 from swarmbus.kit.model.workloads.app_variables import get_app_variables
@@ -24,7 +25,7 @@ from swarmbus.releases.core.rollout import limits
 from tests.process.releases.test_dashboard_variables_and_logins import check_layout, click
 from tests.shell.applications.test_app_releases import deploy, process, set_mode
 from tests.shell.applications.test_app_rollbacks import crash_until_outcome
-from tests.shell.permissions.test_sensitive_markers import TOKENS, run_manager
+from tests.shell.permissions.test_sensitive_markers import TOKENS, USERS, run_manager
 from tests.shell.permissions.test_shared_applications import capable_nodes, deploy_app  # noqa: F401
 from tests.shell.releases.test_releases import Blog, render
 from tests.shell.web.test_dashboard_permissions import fetch
@@ -41,6 +42,10 @@ class Site:
     def open(self, view: str) -> Page:
         self.page.goto(f"{self.address}/#/{view}")
         return self.page
+
+    def sign_in(self, user: str) -> None:
+        self.page.evaluate("(token) => sessionStorage.setItem('swarmbus-token', token)", TOKENS[user])
+        self.page.reload()
 
     def send(self, path: str, body: object = None, user: str = "admin") -> tuple[int, Any]:
         status, text = fetch(self.address + path, body, Authorization=f"Bearer {TOKENS.get(user, '')}")
@@ -61,6 +66,8 @@ def site(browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
         return await started
 
     monkeypatch.setattr(Client, "last_log_lines", AsyncMock(return_value=["line"] * 9))
+    monkeypatch.setitem(USERS, "operator", (UserRole.OPERATOR, ()))
+    monkeypatch.setitem(TOKENS, "operator", build_user_token(b"operator".ljust(32)))
     skip_release_checks(monkeypatch)
     stack, stop = AsyncExitStack(), asyncio.Event()
     with closing(LoopThread()) as thread:
@@ -68,9 +75,9 @@ def site(browser: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
         address = str(manager.session._base_url)
         try:
             with closing(opened(browser, address)) as page:
-                page.evaluate("(token) => sessionStorage.setItem('swarmbus-token', token)", TOKENS["admin"])
-                page.reload()
-                yield Site(Blog(manager), thread, address, page)
+                found = Site(Blog(manager), thread, address, page)
+                found.sign_in("admin")
+                yield found
         finally:
             thread.run(stack.aclose())
 
@@ -175,11 +182,10 @@ def test_removals_state_their_effect(site: Site) -> None:
 def test_build_is_promoted_and_application_is_shared(site: Site) -> None:
     site.run(deploy_app(site.blog))
     page = site.open("stack/blog/variables")
-    page.route("**/ui/me", lambda route: route.fulfill(json={"name": "o", "role": "operator", "stacks": []}))
-    page.reload()
+    site.sign_in("operator")
     expect(page.locator("#body")).to_contain_text("Only admins can change these variables")
-    page.unroute("**/ui/me")
-    site.open("stack/blog").reload()
+    site.sign_in("admin")
+    site.open("stack/blog")
     expect(page.locator("#panel-application")).to_contain_text("Only admins")
     click(page, "Share…")
     click(page, "Share")

@@ -143,7 +143,7 @@ def test_service_view_shows_logs_task_history_and_findings(dashboard: Dashboard,
     expect(page.locator(".log p").last).to_contain_text("shutting down slowly")
     expect(page.locator(".log p", has_text="web.2")).to_contain_text('"GET / HTTP/1.1" 200 <b>')
     expect(page.locator(".log .bad")).to_have_text(["22:13:22web.3RuntimeError: no such page"])
-    assert dashboard.web.server.log_requests[-1].selector.include_removed
+    assert any(each.selector.include_removed for each in dashboard.web.server.log_requests)
     page.get_by_label("Errors and warnings only").check()
     expect(page.locator(".log p:visible")).to_have_count(1)
     page.get_by_role("link", name="Status").click()

@@ -16,10 +16,12 @@ from swarmbus import BlockingClient
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.messages.deployments import CHECK_DEPLOYMENT
 from swarmbus.kit.model import parsing, specs
+from swarmbus.kit.model.objects import UpdateStatus
 from swarmbus.kit.model.scaling_specs import Autoscale, CanaryStep, ScaleTarget
 from swarmbus.kit.model.spec_edits import add_labels, replace_container, replace_ports, replace_task
-from swarmbus.kit.model.states import RestartCondition
+from swarmbus.kit.model.states import RestartCondition, UpdateState
 from swarmbus.kit.model.workloads.scaling import with_autoscale
+from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.scaling import with_forced_update
 from tests.support.clients.page_browser import CHROMIUM, Dashboard, open_details, opened, serve_dashboard, sign_in
 from tests.support.seeds import SEED, limit_examples
@@ -163,7 +165,9 @@ def test_editing_one_field_of_random_service_changes_nothing_else(client: Blocki
         assert client.services.remove(service.id).spec == with_value(service.spec, path, value), f"seed {SEED}: {label}"
 
 
-def test_form_keeps_input_and_applies_it_on_top_of_concurrent_change(client: BlockingClient, page: Page) -> None:
+def test_form_keeps_input_and_applies_it_on_top_of_concurrent_change(
+    dashboard: Dashboard, client: BlockingClient, page: Page
+) -> None:
     def set_variables(*env: str) -> Callable[[specs.ServiceSpec], specs.ServiceSpec]:
         return lambda spec: replace_container(spec, env=env)
 
@@ -189,7 +193,10 @@ def test_form_keeps_input_and_applies_it_on_top_of_concurrent_change(client: Blo
     expect(page.locator("#panel-title")).to_have_text("cache")
     assert client.services.get("cache").spec == set_variables("B=mine", "D=1")(theirs)
 
-    client.services.rollback("cache")
+    undone = replace(
+        client.services.rollback("cache"), update_status=UpdateStatus(state=UpdateState.ROLLBACK_COMPLETED)
+    )
+    dashboard.web.call(lambda server: server.commit(build_update_op(undone)))
     page.get_by_role("link", name="Edit").click()
     expect(page.locator(".plan")).to_contain_text("An update was rolled back")
     expect(page.get_by_label("Value of B")).to_have_value("mine")

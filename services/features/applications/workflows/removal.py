@@ -168,7 +168,7 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
     for user in plan.users:
         yield f"user {user.name}, who has no other access" if {*user.stacks} == {app} else f"the access of {user.name}"
     if plan.record.variables:
-        yield f"variables: to keep a copy, first save the output of {swarmctl('env ls --app', app)}"
+        yield f"variables, which only a saved output of {swarmctl('env ls --app', app)} can restore"
     for database in plan.databases:
         key = VolumeKey(engine="", name=get_backed_up_volume(database))
         restore: tuple[str, ...] = ("db restore", database.name, "--as", database.name, "--app", app)
@@ -205,8 +205,8 @@ def _describe_backup(
     for variable, secret in newest.policy.secrets.items():
         source += (secret_flag, f"{variable}={secret}")
     at = latest_backup_time(newest.job)
-    state = f"last backed up {format_time_ago(at, now)}" if at else "lost, unless a first backup succeeds now"
-    state += "" if plan.backs_up else ", so later writes are lost"
+    state = f"last backed up {format_time_ago(at, now)}" if at else "never backed up"
+    state += " (a last backup precedes the removal)" if plan.backs_up else ", so later writes are lost"
     commands = (swarmctl(*restore, *source, backticks=False).text, *later)
     return f"{state}; to get that back, run `{' && '.join(commands)}`"
 

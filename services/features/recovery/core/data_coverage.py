@@ -167,13 +167,11 @@ class DataCoverage:
     def _describe_own_job(self, key: VolumeKey) -> Coverage:
         entry = self._pinned.get(key)
         if key not in self._jobs:
-            # A user who is limited to stacks sees the result of a job, but not the job or its destination.
-            if self._is_known or entry is None:
+            # A user who is limited to stacks sees the result of a job, but not whether its destination still works.
+            if self._is_known or entry is None or not entry.backup_state:
                 return self._default
-            if entry.backup_state:
-                problem = f"the backup is in the state {entry.backup_state!r}"
-                return _build(CopyState.FAILING, problem, self._default.remedy, entry.saved_at)
-            return replace(self._default, label="backed up", as_of=entry.saved_at) if entry.saved_at else self._default
+            problem = f"the backup is in the state {entry.backup_state!r}"
+            return _build(CopyState.FAILING, problem, self._default.remedy, entry.saved_at)
         job, backup = self._jobs[key]
         state = entry.backup_state if entry else ""
         saved_at = 0.0 if state == BACKUP_LOST else latest_backup_time(job)
