@@ -154,6 +154,7 @@ class FormHandlers:
     # -- Node labels
 
     async def read_node(self, request: web.Request) -> web.StreamResponse:
+        self._context.require_write_access(request, "settings of a node")
         return json_response(_build_node_form(await self._find_node(request)))
 
     async def preview_node(self, request: web.Request) -> web.StreamResponse:

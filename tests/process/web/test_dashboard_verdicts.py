@@ -60,7 +60,7 @@ from tests.shell.releases.test_retained_objects import run_command
 from tests.support.clients.page_browser import CHROMIUM, DESKTOP, PHONE
 from tests.support.fakes.app_files import skip_release_checks
 from tests.support.inputs.stored_databases import put_database
-from tests.support.waiting import eventually, wait_until
+from tests.support.waiting import eventually, scaled, wait_until
 
 pytestmark = [pytest.mark.skipif(CHROMIUM is None, reason="no browser is installed (Debian: chromium)")]
 KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key"}
@@ -215,7 +215,7 @@ def test_application_status_equals_why_and_app_ls(site: Site) -> None:
     check_health(site, "deploying")
     site.run(blog.crash("web"))
     with pytest.raises(DeployFailed):
-        site.run(asyncio.wait_for(deploying, 20))
+        site.run(asyncio.wait_for(deploying, scaled(20)))
     check_health(site, "down bad")
     swarmctl("service", "update", "--detach", "--force", "blog_web")
     for page in site.visit("stack/blog"):
