@@ -7,14 +7,18 @@ from msgspec.structs import replace
 
 from swarmbus.features.applications.core.derived_values import find_derivations
 from swarmbus.features.applications.core.domain_names import parse_domain
+from swarmbus.features.applications.detection.procfile import _build_access_labels
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument
 from swarmbus.kit.model.apps.app import App, AppChange, Trust, Variable
 from swarmbus.kit.model.apps.derivations import Derivation
 from swarmbus.kit.model.networking.ingress import get_effective_ports, list_hostnames
 from swarmbus.kit.model.networking.port_policies import format_access_options
+from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.parsing import port as parse_port
+from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.workloads.app_domains import with_domains, without_domains
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
+from swarmbus.releases.workflows.planning.plan import _plan_service_step
 from tests.support.components.user_requests import build_spec
 
 ADDRESS = Derivation(url="http://10.0.0.5:31000")
@@ -140,3 +144,14 @@ def test_access_controls_that_user_added_to_domain_survive_changes_of_domains(ow
     )
     (port,) = get_effective_ports(with_domains(spec, []))
     assert format_access_options(port.ingress).keys() == {"allow", "basic-auth"}
+
+
+def test_push_leaves_password_where_user_added_it() -> None:
+    base = build_spec("shop_web", "0,http")
+    spec = with_domains(base, ["a.test"])
+    https = parse_port("published=443,target=80,host=a.test,tls=auto,tls-secret=shop_web.tls,basic-auth=users", "")
+    old = replace(spec, endpoint=replace(spec.endpoint, ports=(spec.endpoint.ports[0], https)))
+    generated = with_domains(add_labels(base, _build_access_labels(without_domains(old), 80)), ["a.test"])
+    assert generated.endpoint != old.endpoint or generated.annotations != old.annotations
+    assert not _plan_service_step(generated, Service(id="s", spec=old), (), ()).differences
+    assert _plan_service_step(spec, Service(id="s", spec=old), (), ()).differences
