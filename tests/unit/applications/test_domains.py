@@ -13,12 +13,11 @@ from swarmbus.kit.model.apps.app import App, AppChange, Trust, Variable
 from swarmbus.kit.model.apps.derivations import Derivation
 from swarmbus.kit.model.networking.ingress import get_effective_ports, list_hostnames
 from swarmbus.kit.model.networking.port_policies import format_access_options
-from swarmbus.kit.model.objects import Service
 from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.workloads.app_domains import with_domains, without_domains
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
-from swarmbus.releases.workflows.planning.plan import _plan_service_step
+from swarmbus.releases.workflows.stack.last_applied import keep_equivalent_protections
 from tests.support.components.user_requests import build_spec
 
 ADDRESS = Derivation(url="http://10.0.0.5:31000")
@@ -152,6 +151,5 @@ def test_push_leaves_password_where_user_added_it() -> None:
     https = parse_port("published=443,target=80,host=a.test,tls=auto,tls-secret=shop_web.tls,basic-auth=users", "")
     old = replace(spec, endpoint=replace(spec.endpoint, ports=(spec.endpoint.ports[0], https)))
     generated = with_domains(add_labels(base, _build_access_labels(without_domains(old), 80)), ["a.test"])
-    assert generated.endpoint != old.endpoint or generated.annotations != old.annotations
-    assert not _plan_service_step(generated, Service(id="s", spec=old), (), ()).differences
-    assert _plan_service_step(spec, Service(id="s", spec=old), (), ()).differences
+    assert generated != old == keep_equivalent_protections(generated, old)
+    assert keep_equivalent_protections(spec, old) == spec

@@ -17,9 +17,6 @@ from msgspec.structs import replace
 from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.actors import format_actor
 from swarmbus.kit.model.ids import ServiceId
-from swarmbus.kit.model.networking.ingress import LABELS
-from swarmbus.kit.model.networking.port_coverage import list_covered_ports
-from swarmbus.kit.model.networking.port_policies import list_access_controls
 from swarmbus.kit.model.objects import Network, Service
 from swarmbus.kit.model.releases.records import PlanAction
 from swarmbus.kit.model.releases.steps import resolve_secret_and_config_ids
@@ -27,7 +24,7 @@ from swarmbus.kit.model.releases.verify_settings import VERIFY_LABEL_PREFIX
 from swarmbus.kit.model.scaling_specs import CanaryStep, ScaleTarget
 from swarmbus.kit.model.security.registry_logins import is_same_registry
 from swarmbus.kit.model.security.secret_fingerprints import REDACTED_VALUE
-from swarmbus.kit.model.spec_edits import replace_labels, replace_ports, replace_task
+from swarmbus.kit.model.spec_edits import replace_task
 from swarmbus.kit.model.specs import (
     ContainerSpec,
     Dependency,
@@ -308,21 +305,7 @@ def _merge_with_current(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
         task=replace(wanted.task, container=merged, force_update=old.task.force_update),
         spelled_out=old.spelled_out,
     )
-    spec = _keep_equivalent_protections(old, keep_equivalent_lists(old, spec))
-    return with_fingerprint(with_default_isolation(spec, old), get_stored_fingerprint(old))
-
-
-def _keep_equivalent_protections(old: ServiceSpec, wanted: ServiceSpec) -> ServiceSpec:
-    """Leave access controls where they are, because a label, or another port with the target, has the same effect.
-
-    Otherwise, the plan would say that it removes a password that it only moves.
-    """
-    ports = list_covered_ports(old)
-    if not any(list_access_controls(port.ingress) for port in ports) or ports != list_covered_ports(wanted):
-        return wanted
-    labels = {key: value for key, value in wanted.annotations.labels.items() if not key.startswith(LABELS)}
-    labels |= {key: value for key, value in old.annotations.labels.items() if key.startswith(LABELS)}
-    return replace_labels(replace_ports(wanted, old.endpoint.ports), labels)
+    return with_fingerprint(with_default_isolation(keep_equivalent_lists(old, spec), old), get_stored_fingerprint(old))
 
 
 def _merge_health_check(old: HealthCheck | None, wanted: HealthCheck | None) -> HealthCheck | None:

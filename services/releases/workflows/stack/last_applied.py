@@ -15,9 +15,12 @@ from msgspec.structs import replace
 
 from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
+from swarmbus.kit.model.networking.ingress import LABELS
+from swarmbus.kit.model.networking.port_coverage import list_covered_ports
+from swarmbus.kit.model.networking.port_policies import list_access_controls
 from swarmbus.kit.model.previous_release.linked_paths import MOVE_LABEL
 from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
-from swarmbus.kit.model.spec_edits import replace_labels, without_keys
+from swarmbus.kit.model.spec_edits import replace_labels, replace_ports, without_keys
 from swarmbus.kit.model.specs import Replicated, ServiceSpec
 from swarmbus.kit.model.stacks import DEPLOYED_LABEL
 from swarmbus.kit.model.storage.app_directories import DIRECTORY_LABEL
@@ -71,6 +74,19 @@ def keep_chosen_size(wanted: ServiceSpec, current: ServiceSpec, *, is_generated:
         is_default = wanted.mode.replicas == 1 < current.mode.replicas
         is_overridden = is_default and compute_fingerprint(unscaled) == get_stored_fingerprint(current)
     return record_declared_size(with_size_of(wanted, current), wanted) if is_overridden else wanted
+
+
+def keep_equivalent_protections(wanted: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
+    """Return a generated spec with its access controls where they are now, instead of in the equivalent labels.
+
+    Otherwise, the plan would say that it removes a password that it only moves.
+    """
+    ports = list_covered_ports(old)
+    if not any(list_access_controls(port.ingress) for port in ports) or ports != list_covered_ports(wanted):
+        return wanted
+    labels = {key: value for key, value in wanted.annotations.labels.items() if not key.startswith(LABELS)}
+    labels |= {key: value for key, value in old.annotations.labels.items() if key.startswith(LABELS)}
+    return replace_labels(replace_ports(wanted, old.endpoint.ports), labels)
 
 
 def file_settable_spec(spec: ServiceSpec) -> ServiceSpec:
