@@ -57,8 +57,9 @@ def run_month(home: Path, steps: list[str]) -> list[tuple[int, Rule, str]]:
     return found
 
 
+@pytest.mark.ci
 @pytest.mark.netns
-@pytest.mark.timeout(4 * 3600)
+@pytest.mark.timeout(1200 if HAS_FEW_EXAMPLES else 4 * 3600)
 @pytest.mark.skipif(bool(MISSING), reason=MISSING)
 def test_generated_month_keeps_every_promise(tmp_path: Path) -> None:
     given = [step.strip() for step in os.environ.get("MONTH_STEPS", "").split(";") if step.strip()]

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 
 from tests.month.hosts import Hosts
-from tests.month.model import Outages, Report, Rule, Site
+from tests.month.model import Report, Rule, Site
 from tests.month.terminal import Terminal
 from tests.support.waiting import scaled
 
@@ -34,7 +34,6 @@ def poll(describe: Callable[[], str], timeout_s: float, on_delay: Callable[[], N
 class Checks:
     def __init__(self, hosts: Hosts, terminal: Terminal, sites: Iterable[Site], report: Report) -> None:
         self._hosts, self._terminal, self._sites, self._report = hosts, terminal, list(sites), report
-        self.outages = Outages()
         self._tried: set[str] = set()
 
     @property
@@ -43,15 +42,17 @@ class Checks:
 
     def check(self, *, is_disturbed: bool, loss: Rule = Rule.WRITES) -> None:
         """Judge the sites. Only after a fault do they get time, because otherwise, a command's exit is its promise."""
-        if is_disturbed and (problem := poll(self._describe_outage, SETTLE_S, self._follow_issues)):
-            self._report(Rule.SERVING, problem)
+        # The first good samples after a fault can be left over from before it.
+        for _ in range(3 * is_disturbed):
+            if problem := poll(self._describe_outage, SETTLE_S, self._follow_issues):
+                self._report(Rule.SERVING, problem)
+                break
+            time.sleep(scaled(1))  # sleep: the interval between samples
         apps = self.read_apps()
         for site in self._deployed:
             self._check_site(site, apps.get(site.name), loss)
-        self.outages.finish()
         for site in self._sites:
-            if errors := list(self.outages.take_unexpected(site)):
-                self._report(Rule.REQUESTS, f"{len(errors)} requests to {site.name} failed: {errors[0]}")
+            site.compare_requests(self._report)
         if problem := poll(lambda: self._describe_false_alarm(apps), DIAGNOSIS_S if is_disturbed else 10):
             self._report(Rule.DIAGNOSIS, problem)
         self._tried.clear()
@@ -73,7 +74,9 @@ class Checks:
                 return f"{site.name} lacks tasks"
             if isinstance(page := self._hosts.request(site.url), str):
                 return f"{site.name} doesn't serve: {page}"
-        active = [each for each in self._terminal.read("operation ls") or () if not each["finished_at"]]
+        if (operations := self._terminal.read("operation ls")) is None:
+            return "operation ls fails"
+        active = [each for each in operations if not each["finished_at"]]
         return f"an operation doesn't finish: {active}" if active else ""
 
     def _check_site(self, site: Site, app: dict | None, loss: Rule) -> None:
@@ -83,6 +86,8 @@ class Checks:
                 self._report(Rule.REJECTION if site.was_rejected else Rule.SUCCESS, f"{site.name} responds with {page}")
                 return
             site.compare_writes(page.pop("writes"), read_at, loss, self._report)
+            if page.pop("prices") != page["version"]:
+                self._report(Rule.SUCCESS, f"{site.name} serves {page['version']} with a file of another version")
             site.compare(page, self._report)
         domains = [setting for setting in site.possible if setting.startswith("https:")]
         seen: dict[str, object] = {url: isinstance(self._hosts.request(url), dict) for url in domains}
@@ -112,7 +117,7 @@ class Checks:
                 site.name for site in self._deployed if isinstance(self._hosts.request(site.url, timeout_s=3), str)
             ]
             issues = self._terminal.read("why") if broken else None
-            if issues is None or any(issue["kind"] == "node" for issue in issues):
+            if issues is None or any((issue["kind"], issue["severity"]) == ("node", "bad") for issue in issues):
                 return ""
             unnamed = {*broken} - {issue["stack"] for issue in issues if issue["severity"] == "bad"}
             return f"why doesn't name {' or '.join(unnamed)}, which is down" if unnamed else ""
@@ -120,8 +125,8 @@ class Checks:
         if problem := poll(describe_silence, DIAGNOSIS_S):
             self._report(Rule.DIAGNOSIS, problem)
 
-    def wait_for_backups(self) -> float:
-        """Wait until ``backup status`` calls everything current, and return the time up to which it promises the data."""
+    def wait_for_backups(self) -> dict[str, float]:
+        """Wait until ``backup status`` calls everything current, and return the time up to which it promises each item."""
         items: list[dict] = []
 
         def describe() -> str:
@@ -131,8 +136,7 @@ class Checks:
 
         if problem := poll(describe, 2 * SETTLE_S, lambda: self._follow(items)):
             self._report(Rule.REMEDY, problem)
-        times = [item["as_of"] for item in items if item["kind"] in {"database", "volume"}]
-        return min(times, default=0.0)
+        return {item["name"]: item["as_of"] for item in items}
 
     # -- Remedies
 
@@ -149,8 +153,9 @@ class Checks:
         for command in _list_safe_remedies(issues):
             if command not in self._tried:
                 self._tried.add(command)
-                for site in () if _READS.match(command) else self._deployed:
-                    site.expect_any_past_value()
+                for site in self._deployed:
+                    if site.name in command and re.search("rollback|--to", command):
+                        site.expect_any_past_value()
                 if self._terminal.run(command).code in {2, 3, 7}:  # It is invalid, or names nothing.
                     self._report(Rule.REMEDY, f"`{command}` is rejected")
 

@@ -100,7 +100,7 @@ class Hosts:
 
 
 def _run_curl(*arguments: str) -> str:
-    command = ("curl", "-sk", "--noproxy", "*", *arguments)
+    command = ("curl", "-skf", "--max-time", "60", "--noproxy", "*", *arguments)
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 

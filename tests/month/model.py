@@ -7,9 +7,10 @@ command that was interrupted or overlapped may or may not have taken effect.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum, auto
+from math import inf
 
 
 class Rule(StrEnum):
@@ -55,6 +56,10 @@ class Site:
     """The time at which each write was acknowledged."""
     failures: list[tuple[float, float, str]] = field(default_factory=list)
     """The start, the end, and the error of each request that failed since the last check."""
+    outages: list[list[float]] = field(default_factory=list)
+    """The start and the end of each period in which the user expects requests to fail."""
+    leaks: int = 0
+    """The number of responses to strangers since the last check."""
     has_uploads: bool = False
     was_rejected: bool = False
 
@@ -67,15 +72,14 @@ class Site:
             self.possible[setting] = {value} | (set() if is_certain else self.possible.get(setting, {None}))
 
     def expect_any_past_value(self) -> None:
-        """A remedy can return to any version that has worked."""
+        """A remedy that rolls back can return to any version that has worked."""
         self.possible, self.undo = {setting: set(values) for setting, values in self.past.items()}, None
 
-    def excuse_writes(self, start: float, prefix: str = "") -> list[str]:
-        """Forget the writes since a time, because the user was told that they are lost, and return them."""
-        lost = [name for name, at in self.writes.copy().items() if at >= start and name.startswith(prefix)]
-        for name in lost:
-            del self.writes[name]
-        return lost
+    def excuse_writes(self, start: float, prefix: str) -> None:
+        """Forget the rows or the files since a time, because the user was told that they are lost."""
+        for name, at in self.writes.copy().items():
+            if at >= start and name.startswith(prefix):
+                del self.writes[name]
 
     def compare(self, seen: Values, report: Report) -> None:
         """Check the settings that serve. Afterward, the model has them, so that one fault is reported once."""
@@ -92,26 +96,21 @@ class Site:
         for name in lost:
             del self.writes[name]
 
+    def expect_outage(self) -> None:
+        self.outages.append([time.time(), inf])
 
-@dataclass
-class Outages:
-    """The periods in which the user expects requests to fail."""
-
-    periods: list[list[float]] = field(default_factory=list)
-
-    def start(self) -> None:
-        self.periods.append([time.time(), float("inf")])
-
-    def finish(self) -> None:
-        for period in self.periods:
-            period[1] = min(period[1], time.time())
-
-    @property
-    def is_open(self) -> bool:
-        return any(end == float("inf") for _, end in self.periods)
-
-    def take_unexpected(self, site: Site) -> Iterator[str]:
-        while site.failures:
-            sent_at, failed_at, error = site.failures.pop(0)
-            if not any(start <= failed_at and sent_at <= end for start, end in self.periods):
-                yield error
+    def compare_requests(self, report: Report) -> None:
+        """End the expected outages, and check the requests that have failed outside them."""
+        for outage in self.outages:
+            outage[1] = min(outage[1], time.time())
+        failures = [self.failures.pop(0) for _ in range(len(self.failures))]
+        errors = [
+            error
+            for sent_at, failed_at, error in failures
+            if not any(start <= failed_at and sent_at <= end for start, end in self.outages)
+        ]
+        if self.leaks:
+            self.leaks = 0
+            report(Rule.PROTECTION, f"{self.name} responded without a password during the step")
+        if errors:
+            report(Rule.REQUESTS, f"{len(errors)} requests to {self.name} failed: {errors[0]}")

@@ -40,6 +40,8 @@ class Owner:
         self._is_disturbed = False
         """Whether the current step has a fault or a second command."""
         self._changed: set[tuple[str, str]] = set()
+        self._outcomes: list[bool] = []
+        """Whether each good change of the current step has succeeded."""
         self._loss = Rule.WRITES
 
     @contextmanager
@@ -64,15 +66,27 @@ class Owner:
                 stop.set()
         for visit in visits:
             visit.result()
+        for site in self._sites.values():
+            site.compare_requests(self._report)
 
     def _visit(self, site: Site, kind: str, stop: threading.Event) -> None:
         while not stop.wait(0.3):
+            if (
+                not kind
+                and self._is_protected(site)
+                and isinstance(self._hosts.request(site.url, has_login=False), dict)
+            ):
+                site.leaks += self._is_protected(site)
             for noun in ("row", "file")[: 1 + (site.has_uploads and not kind)] if (url := site.url) else ():
                 name, writes, sent_at = f"{noun}-{kind}{next(self._numbers)}", site.writes, time.time()
                 if isinstance(response := self._hosts.request(url, name, timeout_s=scaled(90)), dict):
                     writes[name] = time.time()
                 else:
                     site.failures.append((sent_at, time.time(), f"{name}: {response}"))
+
+    @staticmethod
+    def _is_protected(site: Site) -> bool:
+        return bool(site.url) and site.possible.get("protected") == {True}
 
     def perform(self, step: str) -> None:
         note(f"== {step}")
@@ -81,14 +95,27 @@ class Owner:
         for name in {*first, *(self._sites if first[0] in {"promote", "copy_variables"} else ())} & {*self._sites}:
             self._create(self._sites[name])
         self._is_disturbed, self._changed = bool(overlap), set()
+        self._outcomes = []
         with ThreadPoolExecutor(1) as background:
             running = background.submit(getattr(self, first[0]), *first[1:])
-            if overlap:
-                (delay_s,), second = overlap
-                time.sleep(float(delay_s))  # sleep: the seed chooses the moment of the overlap
-                getattr(self, second[0])(*second[1:])
-            running.result()
-        self._checks.check(is_disturbed=self._is_disturbed or self._checks.outages.is_open, loss=self._loss)
+            try:
+                if overlap:
+                    (delay_s,), second = overlap
+                    time.sleep(float(delay_s))  # sleep: the seed chooses the moment of the overlap
+                    getattr(self, second[0])(*second[1:])
+                running.result()
+            except BaseException:
+                self.terminal.interrupt("KILL")
+                raise
+        if overlap and self._outcomes == [False, False]:
+            self._report(Rule.FAILURE, "two good changes overlap, and both fail")
+        self._checks.check(is_disturbed=self._is_disturbed, loss=self._loss)
+
+    def _expect_fault(self, *sites: Site) -> None:
+        """These sites, or all, may fail requests, and get time to return."""
+        self._is_disturbed = True
+        for site in sites or self._sites.values():
+            site.expect_outage()
 
     def _require(self, command: str, rule: Rule = Rule.FAILURE) -> Result:
         if (result := self.terminal.run(command)).code:
@@ -100,6 +127,7 @@ class Owner:
         before = {setting: site.get(setting) for setting in changes}
         result, keys = self.terminal.run(command), {(site.name, setting) for setting in changes}
         site.undo, site.was_rejected = None, bool(result.code) and not self._is_disturbed
+        self._outcomes += [not result.code] * (intent is Intent.GOOD)
         if intent is Intent.BROKEN:
             if not result.code:
                 self._report(Rule.SUCCESS, f"`{command}` succeeds with a broken change")
@@ -148,16 +176,15 @@ class Owner:
 
     def push(self, name: str, flaw: str, options: str = "") -> None:
         if flaw == "late":  # A version that serves and then crashes drops its open requests.
-            self._checks.outages.start()
+            self._sites[name].expect_outage()
         with self._work_tree:
             version, directory = f"v{next(self._numbers)}", self.terminal.directory
             (directory / "release.json").write_text(json.dumps({"version": version, "flaw": flaw}))
             (directory / "data/prices.txt").write_text(version)
             commit = self.terminal.run(f"git add . && git commit -qm {version} && git rev-parse HEAD", is_quiet=True)
-        if not commit.code:  # The step may have interrupted it.
-            command = f"git push {options} -o stable={STABLE} swarmbus::{name} {commit.output.strip()}:refs/heads/main"
-            intent = Intent.GOOD if flaw == "good" else Intent.BROKEN
-            self._change(self._sites[name], command, {"version": version, "prices": version}, intent)
+        assert not commit.code, commit.text
+        command = f"git push {options} -o stable={STABLE} swarmbus::{name} {commit.output.strip()}:refs/heads/main"
+        self._change(self._sites[name], command, {"version": version}, Intent.GOOD if flaw == "good" else Intent.BROKEN)
 
     def set(self, name: str, variable: str, kind: str) -> None:
         value = TEXTS[kind].format(next(self._numbers))
@@ -183,7 +210,7 @@ class Owner:
         """With other variables, the shop may need a build of its own."""
         if variables == "same":
             self.copy_variables()
-        changes = {setting: self._sites["stage"].get(setting) for setting in ("version", "prices")}
+        changes = {"version": self._sites["stage"].get("version")}
         command = f"swarmctl app promote -a stage --to shop --stable {STABLE}"
         self._change(self._sites["shop"], command, changes, Intent.GOOD if variables == "same" else Intent.REFUSABLE)
         self._sites["shop"].undo = None  # It may have had that version already.
@@ -212,7 +239,7 @@ class Owner:
         site, host = self._sites[name], f"{label}.{name}.example.org"
         if bool(site.get(f"https://{host}")) == (verb == "add"):
             return
-        self._checks.outages.start()  # Visitors still have the previous address.
+        site.expect_outage()  # Visitors still have the previous address.
         intent = Intent.REFUSABLE if verb == "rm" and site.get("protected") else Intent.GOOD
         self._change(site, f"swarmctl app domain {verb} -a {name} {host}", {f"https://{host}": verb == "add"}, intent)
         site.undo = None
@@ -232,7 +259,7 @@ class Owner:
 
     def maintain(self, name: str) -> None:
         site = self._sites[name]
-        self._checks.outages.start()
+        site.expect_outage()
         if self._change(site, f"swarmctl app maintenance -a {name} on", {}):
             for url in sorted(site.urls):
                 if isinstance(self._hosts.request(url), dict):
@@ -251,7 +278,7 @@ class Owner:
         undone = {
             row for row, written_at in site.writes.copy().items() if written_at > at + 2 and row.startswith("row")
         }
-        self._checks.outages.start()
+        site.expect_outage()
         result = self._require(f"swarmctl db promote {copy} --replace {name}_db --force")
         site.excuse_writes(at, "row")
         site.undo = None
@@ -265,7 +292,7 @@ class Owner:
         site = self._sites[name]
         if self._has_backups:
             self._checks.wait_for_backups()
-        self._checks.outages.start()
+        site.expect_outage()
         result = self._require(f"swarmctl env ls -a {name} > ~/env && swarmctl app rm {name} --confirm {name}")
         if result.code:
             return
@@ -295,16 +322,22 @@ class Owner:
         self._enable_backups()
         if kind == "emptied":
             self._hosts.empty_bucket()
-        promised_at = self._checks.wait_for_backups()
+        promised = self._checks.wait_for_backups()
         self._loss = Rule.BACKUP
         if kind == "rehearsal":
             self._hosts.destroy_server(self._install("init", "--recover ~/kit --rehearse"))
             return
-        self._checks.outages.start()
+        for site in self._sites.values():
+            site.expect_outage()
         for number in list(self._hosts.servers):
             self._hosts.destroy_server(number)
         for site in self._sites.values():
-            site.excuse_writes(promised_at)
+            # Data that the report doesn't list has the promise of the rest.
+            rows_at = promised.get(f"{site.name}_db", 0.0)
+            site.excuse_writes(rows_at, "row")
+            site.excuse_writes(promised.get(f"{site.name}_persistent-files", rows_at), "file")
+            if site.url and not rows_at:
+                self._report(Rule.BACKUP, f"backup status omits the database of {site.name}")
             site.urls, site.undo = set(), None
         self._hosts.point_domains_to(self._install("init", "--recover ~/kit"))
 
@@ -319,7 +352,8 @@ class Owner:
     def drain(self, index: str) -> None:
         if len(self._hosts.servers) > 1:
             node = f"m{self._choose_server(index)}"
-            self._checks.outages.start()  # A database stops while its volume moves.
+            for site in self._sites.values():
+                site.expect_outage()  # A database stops while its volume moves.
             self._require(f"swarmctl node drain --move-volumes --force {node}")
             self._require(f"swarmctl node update --availability active {node}")
 
@@ -327,7 +361,10 @@ class Owner:
         self.terminal.interrupt(signal_name)
 
     def kill(self, process: str, index: str) -> None:
-        server = self._hosts.servers[self._choose_server(index)]
+        self._is_disturbed = True
+        # The first server is always a manager, and so has every process.
+        is_anywhere = process in {"agent", "gateway"} or len(self._hosts.servers) == 3
+        server = self._hosts.servers[self._choose_server(index if is_anywhere else "0")]
         status = json.loads(server.run("/opt/swarmbus/bin/supervisor status --json -d /var/lib/swarmbus"))
         for pid in (each["pid"] for each in status["processes"] if each["process"] == process and each["pid"]):
             note(f"killing the {process} of {server.name}")
@@ -335,7 +372,7 @@ class Owner:
 
     def reboot(self, index: str) -> None:
         number = self._choose_server(index)
-        self._checks.outages.start()
+        self._expect_fault()
         note(f"rebooting m{number}")
         # The server has its own process IDs, and 1 is its sshd.
         self.terminal.run(f"ssh m{number} 'kill -9 -1'", is_quiet=True)
@@ -344,14 +381,14 @@ class Owner:
 
     def disconnect(self, index: str) -> None:
         number = self._choose_server(index)
-        self._checks.outages.start()
+        self._expect_fault()
         self._hosts.cables.disconnect(number)
         time.sleep(25)  # sleep: longer than the heartbeat timeout
         self._hosts.cables.reconnect(number)
 
     def poison(self, name: str) -> None:
         """Store a row that crashes the site, until the owner deletes it."""
-        self._checks.outages.start()
+        self._expect_fault(self._sites[name])
         self._hosts.request(self._sites[name].url, "poison")
         self._checks.check_diagnosis()
         self._require(f"""swarmctl db connect {name}_db -c "DELETE FROM writes WHERE id = 'poison'" """)

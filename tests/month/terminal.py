@@ -43,13 +43,15 @@ class Terminal:
             text=True,
             process_group=0,
         ) as process:
-            self._running.add(process)
+            self._running.update([process] * (not is_quiet))  # A user interrupts only their own commands.
             try:
                 output, errors = process.communicate(timeout=scaled(TIMEOUT_S))
-            except subprocess.TimeoutExpired:
+            except BaseException as error:
                 os.killpg(process.pid, signal.SIGKILL)
-                output, errors = process.communicate()
-            self._running.discard(process)
+                error.add_note(f"while running `{command}`")
+                raise
+            finally:
+                self._running.discard(process)
         if not is_quiet:
             note(f"$ {command}  # code {process.returncode} after {time.time() - started_at:.0f} s\n{errors}{output}")
         return Result(process.returncode, output, errors + output)
