@@ -17,7 +17,7 @@ from swarmbus.kit.model.parsing import port as parse_port
 from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.workloads.app_domains import with_domains, without_domains
 from swarmbus.kit.model.workloads.app_variables import with_app_variables
-from swarmbus.releases.workflows.stack.last_applied import keep_equivalent_protections
+from swarmbus.releases.workflows.stack.last_applied import comparable_spec
 from tests.support.components.user_requests import build_spec
 
 ADDRESS = Derivation(url="http://10.0.0.5:31000")
@@ -145,11 +145,10 @@ def test_access_controls_that_user_added_to_domain_survive_changes_of_domains(ow
     assert format_access_options(port.ingress).keys() == {"allow", "basic-auth"}
 
 
-def test_push_leaves_password_where_user_added_it() -> None:
-    base = build_spec("shop_web", "0,http")
+def test_password_that_user_added_to_domain_compares_equal_to_generated_label() -> None:
+    base = build_spec("shop_web", "0,http,drain=30s")
     spec = with_domains(base, ["a.test"])
-    https = parse_port("published=443,target=80,host=a.test,tls=auto,tls-secret=shop_web.tls,basic-auth=users", "")
+    https = parse_port("published=443,target=80,host=a.test,tls=auto,basic-auth=users", "")
     old = replace(spec, endpoint=replace(spec.endpoint, ports=(spec.endpoint.ports[0], https)))
     generated = with_domains(add_labels(base, _build_access_labels(without_domains(old), 80)), ["a.test"])
-    assert generated != old == keep_equivalent_protections(generated, old)
-    assert keep_equivalent_protections(spec, old) == spec
+    assert comparable_spec(spec) != comparable_spec(old) == comparable_spec(generated)

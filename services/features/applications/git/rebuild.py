@@ -43,7 +43,7 @@ from swarmbus.releases.core.build_arguments import hash_arguments
 from swarmbus.releases.workflows.deploying.deployment import Deployment
 from swarmbus.releases.workflows.planning.plan import DeploymentPlan
 from swarmbus.releases.workflows.planning.planner import plan_stack
-from swarmbus.releases.workflows.stack.last_applied import file_settable_spec
+from swarmbus.releases.workflows.stack.last_applied import comparable_spec
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.stack.file import StackFile
 
@@ -144,7 +144,7 @@ def _changes_only_code(plan: DeploymentPlan, *, is_promotion: bool) -> bool:
         if is_promotion or is_unscheduled_job(old):
             new = with_build(new, old)
         new = with_image(new, old.task.container.image, old.task.placement.platforms)
-        if file_settable_spec(new) != file_settable_spec(old):
+        if comparable_spec(new) != comparable_spec(old):
             return False
     return all(step.verb == PlanAction.LEAVE for step in plan.object_steps)
 

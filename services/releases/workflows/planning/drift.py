@@ -28,6 +28,7 @@ from swarmbus.releases.workflows.planning.plan import (
     ServiceStep,
 )
 from swarmbus.releases.workflows.stack.last_applied import (
+    comparable_spec,
     compute_fingerprint,
     file_settable_spec,
     get_stored_fingerprint,
@@ -81,10 +82,11 @@ def detect_manual_changes(
             yield ManualChange(service=step.name)
         return
     wanted = dict(flatten_json(to_json_value(file_settable_spec(step.spec))))
+    keeps_ports = comparable_spec(step.spec).endpoint == comparable_spec(step.old).endpoint
     for change in diff_specs(file_settable_spec(writes[deployed][2]), file_settable_spec(step.old)):
         by, at = _find_last_field_change(writes[deployed:], change.field)
         then = wanted.get(change.field)
-        if _equal_or_both_empty(then, change.new):
+        if _equal_or_both_empty(then, change.new) or (keeps_ports and change.field.startswith("endpoint.")):
             outcome = STAYS
         elif _equal_or_both_empty(then, change.old):
             outcome = UNDONE

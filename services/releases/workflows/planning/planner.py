@@ -71,11 +71,7 @@ from swarmbus.releases.workflows.planning.retained import (
 )
 from swarmbus.releases.workflows.previews.ttl import with_expiry
 from swarmbus.releases.workflows.rollout.backup_steps import plan_backups
-from swarmbus.releases.workflows.stack.last_applied import (
-    get_stored_fingerprint,
-    keep_chosen_size,
-    keep_equivalent_protections,
-)
+from swarmbus.releases.workflows.stack.last_applied import get_stored_fingerprint, keep_chosen_size
 from swarmbus.releases.workflows.stack.options import DeployOptions
 from swarmbus.spec.differences import find_differences, find_file_differences
 from swarmbus.spec.registry import add_registry_auth
@@ -226,8 +222,6 @@ class DeploymentPlanner:
         names = _name_directories(file, self.snapshot.service_specs)
         wanted = (with_directory(each, names.get(each.annotations.name, "")) for each in wanted)
         routed = render_routes(list(wanted), variables, admin_only)
-        if file.retired:  # The file was generated.
-            routed = [keep_equivalent_protections(x, processes.get(x.annotations.name, x)) for x in routed]
         return plan_services(routed, self.snapshot.services, prune=True, by_default=file.by_default, promoted=promoted)
 
     async def _order_and_check(self, plan: DeploymentPlan, file: StackFile) -> DeploymentPlan:

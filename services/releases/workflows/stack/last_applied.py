@@ -17,7 +17,6 @@ from swarmbus.kit.model.attachments import without_attachments
 from swarmbus.kit.model.ids import ConfigId, NetworkId, SecretId
 from swarmbus.kit.model.networking.ingress import LABELS
 from swarmbus.kit.model.networking.port_coverage import list_covered_ports
-from swarmbus.kit.model.networking.port_policies import list_access_controls
 from swarmbus.kit.model.previous_release.linked_paths import MOVE_LABEL
 from swarmbus.kit.model.previous_release.version_labels import VERSION_LABELS
 from swarmbus.kit.model.spec_edits import replace_labels, replace_ports, without_keys
@@ -76,17 +75,14 @@ def keep_chosen_size(wanted: ServiceSpec, current: ServiceSpec, *, is_generated:
     return record_declared_size(with_size_of(wanted, current), wanted) if is_overridden else wanted
 
 
-def keep_equivalent_protections(wanted: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
-    """Return a generated spec with its access controls where they are now, instead of in the equivalent labels.
+def comparable_spec(spec: ServiceSpec) -> ServiceSpec:
+    """Like ``file_settable_spec``, but with each port's effective options, wherever they are set.
 
-    Otherwise, the plan would say that it removes a password that it only moves.
+    A generated stack file has a password in a label, which the user may have added to a port.
     """
-    ports = list_covered_ports(old)
-    if not any(list_access_controls(port.ingress) for port in ports) or ports != list_covered_ports(wanted):
-        return wanted
-    labels = {key: value for key, value in wanted.annotations.labels.items() if not key.startswith(LABELS)}
-    labels |= {key: value for key, value in old.annotations.labels.items() if key.startswith(LABELS)}
-    return replace_labels(replace_ports(wanted, old.endpoint.ports), labels)
+    spec = file_settable_spec(spec)
+    labels = {key: value for key, value in spec.annotations.labels.items() if not key.startswith(LABELS)}
+    return replace_labels(replace_ports(spec, list_covered_ports(spec)), labels)
 
 
 def file_settable_spec(spec: ServiceSpec) -> ServiceSpec:
