@@ -41,7 +41,7 @@ for place in /opt /etc/default /var/lib; do mount -t tmpfs none $place; done
 test ! -d /etc/systemd/system || mount -t tmpfs none /etc/systemd/system
 test ! -d /sys/kernel/security || mount -t tmpfs none /sys/kernel/security
 test ! -d /etc/apparmor.d || mount -t tmpfs none /etc/apparmor.d
-test ! -f /root/.bashrc || mount --bind /dev/null /root/.bashrc
+test ! -f ~root/.bashrc || mount --bind /dev/null ~root/.bashrc
 mkdir /run/sshd /run/bin
 cp -a /usr/local/bin/. /run/bin
 mount --bind /run/bin /usr/local/bin
