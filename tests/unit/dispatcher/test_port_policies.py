@@ -204,7 +204,7 @@ def test_routes_are_updated_when_password_secret_error_page_or_auth_service_chan
     rotation, _ = rotate_secret_or_config(state, SECRETS, "shop_users", f"bob:{HASH}".encode(), "", "v2", 1.0)
     assert commit(state, builder, *rotation.ops)["shop_web"].password_hashes == {"bob": HASH}
     with pytest.raises(InvalidArgument, match="not an htpasswd file"):
-        rotate_secret_or_config(state, SECRETS, "shop_users", b"bob:secret", "", "v3", 1.0)
+        rotate_secret_or_config(state, SECRETS, rotation.obj.id, b"bob:secret", "", "v3", 1.0)
     with pytest.raises(InvalidArgument, match="64 KiB"):
         rotate_secret_or_config(state, CONFIGS, "shop_page", b"x" * 70_000, "", "v3", 1.0)
     with pytest.raises(InvalidArgument, match="shop_web"):
