@@ -73,8 +73,15 @@ UNUSED = {
     "HeartbeatReply: no wire field retained_images",
     "SessionMessage: no wire field registry_auths",
     "route POST /switchover: removed",
+    "route GET /ui/rights: removed",
+    "route POST /ui/node/{ref}/plan: removed",
+    "route POST /ui/plan: removed",
 }
-"""Differences that break nothing: the previous release never sends these fields, and that route is Patroni's."""
+"""Differences that break nothing.
+
+The previous release never sends these fields. ``/switchover`` is Patroni's route, and the ``/ui`` routes were
+undocumented and served only the dashboard's own pages.
+"""
 
 
 @pytest.fixture(scope="module")
