@@ -1,4 +1,4 @@
-"""Summarizes a stack or an application in one word, for ``swarmctl app`` and the dashboard."""
+"""Summarizes the status of a stack or an application, for ``swarmctl app`` and the dashboard."""
 
 from __future__ import annotations
 

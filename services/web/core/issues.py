@@ -116,13 +116,13 @@ def build_headline(state: Json) -> Json:
 
 
 def describe_healthy_services(rows: Sequence[Json]) -> str:
-    """Describe services without issues. One that is scaled to 0 doesn't count as healthy."""
+    """Describe services without issues. A service that is scaled to 0 doesn't count as healthy."""
     stopped = sum(row["standing"] == DONE for row in rows)
     if not stopped:
         texts = {0: "no services yet", 1: "the service is healthy"}
         return texts.get(len(rows), f"all {len(rows)} services are healthy")
     counts = ((len(rows) - stopped, "healthy"), (stopped, "stopped"))
-    return ", ".join(f"{format_count(n, 'service')} {'is' if n == 1 else 'are'} {word}" for n, word in counts if n)
+    return ", ".join(f"{format_count(n, 'service')} {'is' if n == 1 else 'are'} {text}" for n, text in counts if n)
 
 
 def rate_pages(state: Json) -> Json:

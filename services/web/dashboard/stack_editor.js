@@ -222,11 +222,11 @@ export function stackEditor(existing) {
     try {
       if (!existing) return;
       const [history, deployed] = await readDeployed();
-      const shown = existing.release ? await loadDeployedFile(existing.name, history, existing.release) : deployed;
-      origin.replaceChildren(...describeOrigin(shown));
+      const displayed = existing.release ? await loadDeployedFile(existing.name, history, existing.release) : deployed;
+      origin.replaceChildren(...describeOrigin(displayed));
       if (draft) checkConflict(history, deployed);
       else base = { follows: history[0]?.number ?? 0, file: deployed.file };
-      if (!draft) editor.value ||= shown.file ?? ""; // the user may have uploaded a file in the meantime
+      if (!draft) editor.value ||= displayed.file ?? ""; // the user may have uploaded a file in the meantime
     } catch (error) {
       origin.replaceChildren(...describeOrigin({ note: `The deployed file could not be loaded: ${error.message}` }));
     } finally {

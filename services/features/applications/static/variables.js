@@ -146,12 +146,12 @@ async function save(tab, body) {
 function releaseStatus({ name, release, edits }) {
   const { number, standing, outcome } = release,
     { errors = [], loadError } = queryFailure(name, release) || {};
-  const kept = release.is_undone && edits.size > 0 && "The previous variables are restored. Your changes are kept below.";
+  const note = release.is_undone && edits.size > 0 && "The previous variables are restored. Your changes are kept below.";
   return el(
     "div",
     { class: `reasons ${standing === "bad" ? "bad" : ""}`, id: "variables-release", role: "status" },
     el("p", { class: `status ${standing}` }, statusIcon(standing, ""), el("span", {}, `Release ${number} ${outcome}`)),
-    [kept, loadError].map((text) => text && el("p", {}, text)),
+    [note, loadError].map((text) => text && el("p", {}, text)),
     errors.map((error) => el("pre", {}, error)),
   );
 }

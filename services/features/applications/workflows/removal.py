@@ -185,7 +185,7 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
 
 
 def _format_attaching(plan: RemovalPlan, database: Database) -> Iterator[str]:
-    """Yield the commands that attach a restored database. A setup can't tell it from one that was never used."""
+    """Yield the commands that attach a restored database. To a setup, it looks like an unused database."""
     attachments = (*list_attachments(service.spec) for service in plan.services)
     for prefix, attachment in {each.prefix: each for each in attachments if each.name == database.name}.items():
         flags = [f"--env={name}={template}" for name, template in attachment.templates.items()]

@@ -77,7 +77,7 @@ function openDialog({ heading, verb, label, fields, read, confirmation, onStart 
   return form;
 }
 
-// Calls a function after each rendering of the page, until the dialog closes.
+// Calls a function after each rendering of the dashboard, until the dialog closes.
 function onEachDraw(listener) {
   addEventListener("draw", listener);
   byId("dialog").addEventListener("close", () => removeEventListener("draw", listener), { once: true });

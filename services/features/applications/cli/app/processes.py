@@ -69,7 +69,7 @@ async def _scale(context: Context, flags: argparse.Namespace) -> CommandExitCode
     repeatable_flag(
         "--process",
         metavar="TYPE",
-        help="restart only this process type, such as web, or start this scheduled job now, in place of a run in progress",
+        help="restart only this process type, such as web, or start this scheduled job now, replacing a run in progress",
     ),
     partial(add_deploy_wait_flags, is_app=True),
 )
