@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from contextlib import nullcontext
 from io import StringIO
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -14,7 +15,8 @@ from swarmbus.cli.framework import command_context
 from swarmbus.cli.framework.parser import CommandParser
 from swarmbus.dispatcher.core.orchestrator.stack_expiry import StackExpiryLoop
 from swarmbus.features.applications.cli.app.remove import COMMANDS
-from swarmbus.features.databases.workflows import removal
+from swarmbus.features.applications.workflows import removal as app_removal
+from swarmbus.features.databases.workflows import remote_backup, removal
 from swarmbus.features.databases.workflows.attachments import attach_database
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows.policies import apply_volume_options
@@ -148,6 +150,19 @@ def test_backup_is_named_and_runs_once_more_before_its_job_is_removed(cluster: C
     assert "`swarmctl volume restore node/shop_files --as shop_files --from s3://host/bucket`" in printed
     assert printed.index("backed up shop_files to") < printed.index("deleting the files in shop_files")
     assert job.id not in cluster.state.services
+
+
+@pytest.mark.parametrize(("module", "step"), [(app_removal, "wait_for_run"), (remote_backup, "back_up_everywhere")])
+def test_failed_last_backup_deletes_no_data(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, module, step) -> None:
+    before, volumes = list_objects(cluster), set(cluster.volumes)
+    back_up(cluster, VolumeKey(engine="", name="shop_files"))
+    with monkeypatch.context() as patched:
+        patched.setattr(module, step, AsyncMock(side_effect=FailedPrecondition("the bucket is full")))
+        with pytest.raises(FailedPrecondition, match="no data was deleted: the bucket is full"):
+            remove(cluster)
+    assert volumes <= cluster.volumes
+    assert "backed up shop_files to" in remove(cluster)
+    assert_only_shop_is_gone(cluster, before | {"backup-key"})
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,6 @@ from swarmbus.operations.apps import fetch_app, fetch_apps, store_app_change, up
 from swarmbus.operations.context import Context
 from swarmbus.operations.local_volumes import list_local_volumes
 from swarmbus.operations.stacks import list_stack_expiries, list_stack_services
-from swarmbus.operations.stored.kinds import report_warning
 from swarmbus.operations.system_services import remove_service_if_exists
 from swarmbus.releases.workflows.deploying.retained_variables import wait_for_exits
 from swarmbus.releases.workflows.deploying.stack_removal import remove_stack
@@ -262,7 +261,7 @@ async def _remove_data(context: Context, plan: RemovalPlan) -> None:
 
 
 async def _back_up_last_writes(context: Context, plan: RemovalPlan) -> None:
-    """Run the backups once more. If one fails, the user has already accepted the age of the previous one."""
+    """Run the backups once more. The user confirmed the removal on that condition, so a failure stops it."""
 
     async def back_up_database(database: Database) -> None:
         if has_archiver(database) and any(await remote_backup.find_jobs(context, database)):
@@ -273,17 +272,20 @@ async def _back_up_last_writes(context: Context, plan: RemovalPlan) -> None:
         await wait_for_run(context, await start_run(context, stored.job), fail_at_first_attempt)
         context.output.print_to_stderr(f"backed up {stored.policy.volume.name} to {stored.policy.to}")
 
-    async def warn_on_failure(name: str, backup: Awaitable[None]) -> None:
+    async def require(name: str, backup: Awaitable[None]) -> None:
         try:
             await backup
         except (FailedPrecondition, NotFound) as error:
-            report_warning(context, f"the last writes to {name} have no backup: {error}")
+            raise FailedPrecondition(
+                f"the last backup of {name} failed, so no data was deleted: {error}",
+                hint=f"fix the cause and remove {plan.app} again; to discard the data, first delete {name} on its own",
+            ) from error
 
     for database in plan.databases:
-        await warn_on_failure(database.name, back_up_database(database))
+        await require(database.name, back_up_database(database))
     for stored in plan.policies:
         if stored.policy.volume in plan.volumes:
-            await warn_on_failure(stored.policy.volume.name, back_up_files(stored))
+            await require(stored.policy.volume.name, back_up_files(stored))
 
 
 async def _wait_for_expiry(context: Context, database: Database) -> None:
