@@ -375,7 +375,7 @@ class Owner:
         self._expect_fault()
         note(f"rebooting m{number}")
         # The server has its own process IDs, and 1 is its sshd.
-        self.terminal.run(f"ssh m{number} 'kill -9 -1'", is_quiet=True)
+        self.terminal.run(f"ssh m{number} 'kill -9 -1; rm -rf /dev/shm/*'", is_quiet=True)
         self._checks.check_diagnosis()
         self._require(f"ssh m{number} {shlex.quote(self._start_commands[number])}", Rule.REMEDY)
 

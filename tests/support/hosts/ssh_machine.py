@@ -1,8 +1,8 @@
 """A bare host that is reachable over SSH: an ``sshd`` on loopback or in a network namespace. Requires root.
 
-The host has empty /opt, /etc/default, /etc/systemd/system, /run, and /var/lib directories, and its own /usr/local/bin
-for links. The tests' Python is in /run/python, because it may be installed in /opt. The host's user key, host key, and
-configuration belong to the test, and all of its processes stop with it.
+The host has empty /opt, /etc/default, /etc/systemd/system, /run, /var/lib, and /dev/shm directories, and its own
+/usr/local/bin for links. The tests' Python is in /run/python, because it may be installed in /opt. The host's user key,
+host key, and configuration belong to the test, and all of its processes stop with it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ mount -t tmpfs none /run
 mkdir /run/python
 mount --bind "$1" /run/python
 shift
-for place in /opt /etc/default /var/lib; do mount -t tmpfs none $place; done
+for place in /opt /etc/default /var/lib /dev/shm; do mount -t tmpfs none $place; done
 test ! -d /etc/systemd/system || mount -t tmpfs none /etc/systemd/system
 test ! -d /sys/kernel/security || mount -t tmpfs none /sys/kernel/security
 test ! -d /etc/apparmor.d || mount -t tmpfs none /etc/apparmor.d

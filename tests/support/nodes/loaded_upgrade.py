@@ -133,7 +133,6 @@ class _Scenario:
 
     def _create_cluster(self) -> None:
         for number, (server, address) in enumerate(zip(self._servers, self._addresses, strict=True)):
-            server.run("mount -t tmpfs none /dev/shm")  # Otherwise, the hosts would share it.
             role = "manager" if number < MANAGERS else "worker"
             self._swarmctl(f"node add --role {role} {address}" if number else f"init --name prod {address}")
 
