@@ -287,13 +287,26 @@ class Owner:
         for old in re.findall(r"`swarmctl db rm (\S+)`", result.text)[:1]:
             self._require(f"swarmctl db rm {old} --confirm {old}", Rule.REMEDY)
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str, storage: str) -> None:
         """Delete an application. If the command says how to get its data back, do that."""
-        site = self._sites[name]
-        if self._has_backups:
-            self._checks.wait_for_backups()
+        site, command = self._sites[name], f"swarmctl app rm {name}"
+        if storage != "intact":
+            self._enable_backups()
+        promised = self._checks.wait_for_backups() if self._has_backups else {}
         site.expect_outage()
-        result = self._require(f"swarmctl env ls -a {name} > ~/env && swarmctl app rm {name} --confirm {name}")
+        self._require(f"swarmctl env ls -a {name} > ~/env")
+        if storage != "intact":
+            self._hosts.stop_storage()
+            if not (result := self.terminal.run(f"{command} --confirm {name}")).code:
+                self._report(Rule.BACKUP, f"`{command}` succeeds without the last backup that it promises")
+            if storage == "lost":
+                command = re.findall(r"`(swarmctl app rm .*)`", result.text)[-1]
+                self._excuse_writes_after_backups(site, promised)
+            else:
+                self._hosts.start_storage()
+        result = self._require(f"{command} --confirm {name}", Rule.FAILURE if storage == "intact" else Rule.REMEDY)
+        if storage == "lost":
+            self._hosts.start_storage()
         if result.code:
             return
         if isinstance(self._hosts.request(site.url), dict):
@@ -332,14 +345,17 @@ class Owner:
         for number in list(self._hosts.servers):
             self._hosts.destroy_server(number)
         for site in self._sites.values():
-            # Data that the report doesn't list has the promise of the rest.
-            rows_at = promised.get(f"{site.name}_db", 0.0)
-            site.excuse_writes(rows_at, "row")
-            site.excuse_writes(promised.get(f"{site.name}_persistent-files", rows_at), "file")
-            if site.url and not rows_at:
-                self._report(Rule.BACKUP, f"backup status omits the database of {site.name}")
+            self._excuse_writes_after_backups(site, promised)
             site.urls, site.undo = set(), None
         self._hosts.point_domains_to(self._install("init", "--recover ~/kit"))
+
+    def _excuse_writes_after_backups(self, site: Site, promised: dict[str, float]) -> None:
+        rows_at = promised.get(f"{site.name}_db", 0.0)
+        site.excuse_writes(rows_at, "row")
+        # Data that the report doesn't list has the promise of the rest.
+        site.excuse_writes(promised.get(f"{site.name}_persistent-files", rows_at), "file")
+        if site.url and not rows_at:
+            self._report(Rule.BACKUP, f"backup status omits the database of {site.name}")
 
     # -- Hosts and faults
 

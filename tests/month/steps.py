@@ -52,7 +52,7 @@ def generate_steps(rng: random.Random, count: int) -> list[str]:
         (1, lambda: f"maintain {site()}"),
         (1, lambda: f"poison {site()}"),
         (1, lambda: f"restore {site()}"),
-        (1, lambda: f"remove {site()}"),
+        (1, lambda: f"remove {site()} {pick('intact', 'intact', 'interrupted', 'lost')}"),
         (1, lambda: f"drain {host()}"),
         (1, lambda: f"{pick('reboot', 'disconnect')} {host()}"),
         (1, lambda: "break_storage"),

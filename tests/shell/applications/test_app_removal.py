@@ -165,6 +165,17 @@ def test_failed_last_backup_deletes_no_data(cluster: Cluster, monkeypatch: pytes
     assert_only_shop_is_gone(cluster, before | {"backup-key"})
 
 
+def test_hint_of_failed_last_backup_finishes_removal(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = list_objects(cluster)
+    back_up(cluster, VolumeKey(engine="", name="shop_files"))
+    monkeypatch.setattr(app_removal, "wait_for_run", AsyncMock(side_effect=FailedPrecondition("the bucket is gone")))
+    with pytest.raises(FailedPrecondition) as raised:
+        remove(cluster)
+    arguments = raised.value.__notes__[0].partition("`swarmctl app rm ")[2].rstrip("`")
+    assert "a last backup precedes" not in remove(cluster, f"{arguments} --confirm shop")
+    assert_only_shop_is_gone(cluster, before | {"backup-key"})
+
+
 @pytest.mark.parametrize(
     ("arguments", "caller", "error"),
     [

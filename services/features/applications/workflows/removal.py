@@ -76,7 +76,7 @@ class RemovalPlan(NamedTuple):
     """Whether the backups run once more, which only an admin can request."""
 
 
-async def plan_removal(context: Context, app: str) -> RemovalPlan:
+async def plan_removal(context: Context, app: str, *, backs_up: bool = True) -> RemovalPlan:
     """Return what to delete. Raises NotFound, or the error that would stop the removal halfway. Changes nothing."""
     services, record = await list_stack_services(context, app) if app else (), await fetch_app(context.client, app)
     databases = [database for database in await list_databases(context) if app and database.stack == app]
@@ -98,7 +98,7 @@ async def plan_removal(context: Context, app: str) -> RemovalPlan:
     kept += (f"volume {key.name}" for key in shared)
     teammates = await _list_teammates(context, app)
     policies, is_admin = await fetch_policies(context), await context.is_admin()
-    plan = RemovalPlan(app, services, record, databases, volumes, kept, policies, teammates, backs_up=is_admin)
+    plan = RemovalPlan(app, services, record, databases, volumes, kept, policies, teammates, backs_up and is_admin)
     if _list_own_policies(plan) and not is_admin:
         raise PermissionDenied(f"only admins can remove the backup jobs of {app}: ask an admin")
     return plan
@@ -276,9 +276,10 @@ async def _back_up_last_writes(context: Context, plan: RemovalPlan) -> None:
         try:
             await backup
         except (FailedPrecondition, NotFound) as error:
+            discard = swarmctl("app rm", plan.app, "--no-backup")
             raise FailedPrecondition(
                 f"the last backup of {name} failed, so no data was deleted: {error}",
-                hint=f"fix the cause and remove {plan.app} again; to discard the data, first delete {name} on its own",
+                hint=f"fix the cause and remove {plan.app} again, or, to lose the last writes, run {discard}",
             ) from error
 
     for database in plan.databases:

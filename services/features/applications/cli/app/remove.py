@@ -17,6 +17,9 @@ from swarmbus.features.applications.cli.app_argument import add_app_argument, ge
     "delete an application, with its databases, files, and settings",
     partial(add_app_argument, positional=True),
     argument("--confirm", metavar="APP", help="the application's name, to confirm without a prompt"),
+    argument(
+        "--no-backup", action="store_true", help="skip the last backup, and lose the writes since the previous one"
+    ),
     aliases=("remove",),
 )
 async def _remove_app(context: Context, flags: argparse.Namespace) -> CommandExitCode:
@@ -24,7 +27,7 @@ async def _remove_app(context: Context, flags: argparse.Namespace) -> CommandExi
 
     named, output = get_named_app(flags), context.output
     app = await require_directory_app(context) if named is None else named
-    plan = await removal.plan_removal(context, app)
+    plan = await removal.plan_removal(context, app, backs_up=not flags.no_backup)
     output.print_to_stderr(f"This permanently deletes {app}:")
     for line in removal.describe_removal(plan, context.clock.wall()):
         output.print_to_stderr(f"  {line}")
