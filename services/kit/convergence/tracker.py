@@ -74,6 +74,8 @@ class Convergence:
         self._ignore_canary = ignore_canary
         self._is_between_runs = is_between_runs
         self._removed = False
+        self._iteration = _get_iteration(service)
+        """The run of a job that is judged. It remains after its end, although the next one may start at that moment."""
         self._failures: dict[SlotKey, list[Task]] = {}
         """The tasks that failed while this tracker watched. The cluster's task history can be shorter."""
         self.canary_spec = canary_spec
@@ -119,6 +121,9 @@ class Convergence:
 
     def progress(self) -> Progress:
         groups = self._group_tasks_by_slot()
+        if self._iteration != _get_iteration(self._service) and not self._has_run_ended(groups):
+            self._iteration = _get_iteration(self._service)
+            groups = self._group_tasks_by_slot()
         done, desired = self._count_done_and_desired(groups)
         if self._is_idle_until_next_run(groups):
             desired = done
@@ -135,12 +140,16 @@ class Convergence:
             has_finished=self._has_finished(groups),
         )
 
+    def _has_run_ended(self, groups: tuple[Group, ...]) -> bool:
+        """Return whether a job's run has completed or failed, as opposed to one that another run has cut short."""
+        done, desired = self._count_done_and_desired(groups)
+        return 0 < done == desired or bool(self._find_slot_failure(groups))
+
     def _group_tasks_by_slot(self) -> tuple[Group, ...]:
         """Return the tasks grouped by slot, current task first. Slots with only obsolete tasks are omitted."""
         by_slot: dict[tuple[int, str], list[Task]] = {}
-        iteration = 0 if self._service.job_status is None else self._service.job_status.iteration
         for task in self._tasks.values():
-            if not self._is_job or task.job_iteration == iteration:
+            if not self._is_job or task.job_iteration == self._iteration:
                 key = (task.slot, "" if task.slot else task.node_id or task.id)
                 by_slot.setdefault(key, []).append(task)
         ordered = (tuple(sorted(by_slot[key], key=self._task_sort_key, reverse=True)) for key in sorted(by_slot))
@@ -171,6 +180,7 @@ class Convergence:
             state=head.status.state,
             current=self.has_current_spec(head),
             reason=reason,
+            has_failed=any(_has_failed(task) and task.spec_version == head.spec_version for task in group[:2]),
         )
 
     def _count_done_and_desired(self, groups: tuple[Group, ...]) -> tuple[int, int]:
@@ -327,6 +337,10 @@ class Convergence:
                 )
             case _:
                 return False
+
+
+def _get_iteration(service: Service) -> int:
+    return 0 if service.job_status is None else service.job_status.iteration
 
 
 def _count_restarts(policy: RestartPolicy, group: Group) -> int:

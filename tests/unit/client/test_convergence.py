@@ -8,7 +8,9 @@ from msgspec.structs import replace
 from swarmbus import service_spec
 from swarmbus.cli.formatting.progress import format_overall_progress
 from swarmbus.client.waiting import StabilityCheck
+from swarmbus.features.volume_backups.workflows.backup import fail_at_first_attempt
 from swarmbus.kit.convergence.tracker import Convergence, Stage
+from swarmbus.kit.errors import FailedPrecondition
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId, build_spec_version_id
 from swarmbus.kit.model.objects import JobStatus, Meta, Service, SpecVersion, Task, TaskStatus, UpdateStatus
 from swarmbus.kit.model.specs import (
@@ -290,6 +292,31 @@ def test_scheduled_job_is_converged_until_its_first_run() -> None:
     assert view.progress().stage is Stage.WORKING
     view.absorb("update", task("a", 1, TaskState.COMPLETE, job_iteration=1))
     assert view.progress().stage is Stage.CONVERGED
+
+
+@pytest.mark.parametrize(
+    ("state", "stage"),
+    [(TaskState.FAILED, Stage.FAILED), (TaskState.COMPLETE, Stage.CONVERGED), (TaskState.SHUTDOWN, Stage.WORKING)],
+)
+def test_run_has_its_own_outcome_although_next_one_starts_at_once(state: TaskState, stage: Stage) -> None:
+    mode = ReplicatedJob(schedule=CronSchedule(cron="* * * * *"))
+    job = service(spec=spec(mode, restart=RestartCondition.NONE), job_status=JobStatus(iteration=1))
+    view = Convergence(job, [task("a", 1, RUNNING, job_iteration=1)], [])
+    view.absorb("update", task("a", 1, state, job_iteration=1))
+    view.absorb("update", replace(job, job_status=JobStatus(iteration=2)))
+    view.absorb("create", task("b", 1, RUNNING, job_iteration=2))
+    assert view.progress().stage is stage
+
+
+def test_wait_for_backup_fails_while_retry_is_pending() -> None:
+    job = service(ReplicatedJob())
+    waiting = task("a", 1, TaskState.PENDING, status=TaskStatus(state=TaskState.PENDING, message="no suitable node"))
+    fail_at_first_attempt(Convergence(job, [waiting], []).progress())
+    status = TaskStatus(state=TaskState.FAILED, error="the bucket is gone")
+    failed = task("a", 1, TaskState.FAILED, status=status, desired_state=TaskState.SHUTDOWN)
+    retry = task("b", 1, TaskState.READY, at=30, desired_state=TaskState.READY)
+    with pytest.raises(FailedPrecondition, match="the bucket is gone"):
+        fail_at_first_attempt(Convergence(job, [failed, retry], []).progress())
 
 
 def test_completed_job_is_reported_converged_without_stability_check() -> None:

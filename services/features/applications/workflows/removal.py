@@ -273,6 +273,7 @@ async def _back_up_last_writes(context: Context, plan: RemovalPlan) -> None:
         context.output.print_to_stderr(f"backed up {stored.policy.volume.name} to {stored.policy.to}")
 
     async def require(name: str, backup: Awaitable[None]) -> None:
+        context.output.print_to_stderr(f"backing up the last writes to {name}")
         try:
             await backup
         except (FailedPrecondition, NotFound) as error:

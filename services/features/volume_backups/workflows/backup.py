@@ -190,7 +190,7 @@ async def _find_policy_to_run(context: Context, key: VolumeKey, options: BackupO
 def fail_at_first_attempt(progress: Progress) -> None:
     """A callback for ``wait_for_run``, which otherwise waits for a job's retries."""
     for slot in progress.slots:
-        if slot.reason and slot.state in {TaskState.FAILED, TaskState.REJECTED}:
+        if slot.has_failed and slot.reason:
             raise FailedPrecondition(f"{progress.name} failed: {slot.reason}")
 
 

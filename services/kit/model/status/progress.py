@@ -39,6 +39,8 @@ class SlotProgress(Value):
     """Whether the task runs the service's current task template. False until an update replaces the task."""
     reason: str = ""
     """The task's error, or else its status message. For a running task, any notable part of the status message."""
+    has_failed: bool = False
+    """Whether the task has failed, or is the retry of one that has."""
 
 
 class Progress(Value):
