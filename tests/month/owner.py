@@ -254,6 +254,7 @@ class Owner:
             port = next(port for port in ports if port["published_port"] == 443)
             hosts = ",".join(f"host={host}" for host in port["ingress"]["http"]["hosts"])
             option = f"published=443,target={port['target_port']},{hosts},tls=auto,basic-auth={name}_users"
+            site.expect_outage()  # The open requests were admitted without a password, so they must get no response.
             self._change(site, f"swarmctl service update --publish-add {option} {name}_web", {"protected": True})
             site.undo = None
 
