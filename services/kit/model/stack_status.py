@@ -32,16 +32,22 @@ def is_in_maintenance(spec: ServiceSpec) -> bool:
 def summarize_status(
     processes: Sequence[Service], counts: Mapping[ServiceId, Counts], release: Release | None, *, is_failing: bool
 ) -> str:
-    """Return ``running``, ``degraded``, ``down``, ``asleep``, ``stopped``, ``maintenance``, or a release's state."""
+    """Return ``running``, ``degraded``, ``down``, ``asleep``, ``stopped``, ``maintenance``, or a release's state.
+
+    It is down if none of its processes runs, or none of those with ports.
+    """
     if release is not None and release.state.is_active:
         return release.state.value
     if any(is_in_maintenance(each.spec) for each in processes):
         return MAINTENANCE
     awake = (each for each in processes if not is_job(each.spec) and not is_asleep(each))
-    wanted = [counts[each.id] for each in awake if each.id in counts and counts[each.id].desired]
-    if wanted and not any(each.running for each in wanted):
+    wanted = {each.id: counts[each.id] for each in awake if each.id in counts and counts[each.id].desired}
+    # Without an issue, a node that isn't responding may only be registering with a new leader.
+    lost = {key for key, each in wanted.items() if each.running == (each.unknown if is_failing else 0)}
+    serving = {each.id for each in processes if get_effective_ports(each.spec)}
+    if lost and (lost == wanted.keys() or (serving and serving <= lost)):
         return "down"
-    if is_failing or any(each.running < each.desired for each in wanted):
+    if is_failing or any(each.running < each.desired for each in wanted.values()):
         return "degraded"
     if wanted or all(is_job(each.spec) for each in processes):
         return "running"

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from swarmbus.features.databases.records import MEMBER_LABEL
 from swarmbus.features.volume_backups.system_tasks import Backup
+from swarmbus.kit.messages.control import ServiceStatus
 from swarmbus.kit.messages.session import StatusUpdate
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.objects import Service, Task
@@ -28,6 +29,7 @@ from swarmbus.kit.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
+from swarmbus.kit.model.stack_status import summarize_status
 from swarmbus.kit.model.stacks import STACK_LABEL
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.issues import Issue
@@ -84,6 +86,25 @@ def test_app_status_depends_only_on_its_own_services(
         assert (info["status"], info["issues"]) == (status, ["it fails"])
 
     run(test)
+
+
+@pytest.mark.parametrize(
+    ("web", "worker", "is_failing", "status"),
+    [
+        ((0, 0), (1, 0), True, "down"),
+        ((1, 1), (1, 1), True, "down"),
+        ((1, 0), (0, 0), True, "degraded"),
+        ((1, 1), (1, 1), False, "running"),  # A new leader hasn't heard from the node yet.
+    ],
+)
+def test_application_is_down_if_no_reachable_task_serves_its_ports(web, worker, is_failing: bool, status: str) -> None:
+    specs = {"web": replace_ports(build_spec("web"), (PortConfig(target_port=80),)), "worker": build_spec("worker")}
+    services = [Service(id=name, spec=replace(spec, mode=Replicated(replicas=1))) for name, spec in specs.items()]
+    counts = {
+        name: ServiceStatus(service_id=name, desired=1, running=running, unknown=unknown)
+        for name, (running, unknown) in {"web": web, "worker": worker}.items()
+    }
+    assert summarize_status(services, counts, None, is_failing=is_failing) == status
 
 
 def test_stack_ls_omits_archiver_and_backup_job_that_stack_services_lists(run: Any) -> None:

@@ -171,7 +171,7 @@ def _summarize_process(app: str, service: Service, status: ServiceStatus | None,
     return AppProcess(
         name=service.name.removeprefix(f"{app}_"),
         service=service.name,
-        running=status.running if status else 0,
+        running=status.running - status.unknown if status else 0,
         desired=status.desired if status else 0,
         is_job=is_job(service.spec),
         is_asleep=is_asleep(service),
