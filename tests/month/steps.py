@@ -43,6 +43,7 @@ def generate_steps(rng: random.Random, count: int) -> list[str]:
         (3, lambda: overlap(site(), f"kill {pick(*PROCESSES)} {host()}")),
         (1, lambda: overlap(site(), f"reboot {host()}")),
         (3, lambda: f"roll_back {site()}"),
+        (3, lambda: f"look {site()}"),
         (2, lambda: f"upload {site()}"),
         (2, lambda: f"domain {site()} {pick('add', 'add', 'rm')} {pick('a', 'b')}"),
         (2, lambda: f"protect {site()}"),

@@ -14,7 +14,7 @@ import pytest
 from swarmbus.agent.drivers.isolation import sandbox
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.overlay_hosts import missing
-from tests.support.nodes.swarm import Swarm, SwarmNode, clean_environment
+from tests.support.nodes.swarm import Swarm, SwarmNode, clean_environment, run_swarmctl
 from tests.support.nodes.timers import SHORT_CRASH_WATCH
 from tests.support.running import run_async
 from tests.support.waiting import scaled, wait_until
@@ -184,3 +184,17 @@ def test_operator_sets_variables_and_runs_commands_only_in_own_stack(cluster: Cl
     cluster.swarmctl("shop", "env", "set", "site", "COLOR=blue", code=2)
     cluster.swarmctl("site", "env", "unset", "site", "COLOR")
     assert cluster.get_page()["COLOR"] == "a b'c"
+
+
+def test_restarted_agent_runs_commands_and_health_checks_in_confined_task(cluster: Cluster) -> None:
+    def list_tasks() -> str:
+        return cluster.swarmctl("site", "service", "ps", "-q", "site_web").stdout
+
+    def can_connect() -> bool:
+        command = ("exec", "site_web", "python3", "-c", "import socket; socket.create_connection(('web', 80))")
+        return not run_swarmctl("-s", cluster.manager.control_socket, *command).returncode
+
+    tasks = list_tasks()
+    cluster.worker.kill_process("agent")
+    wait_until(can_connect, "a command runs in the task's network")
+    assert list_tasks() == tasks

@@ -10,6 +10,7 @@ import pytest
 
 from swarmbus.agent.drivers.process.builds.task import BuildController
 from swarmbus.agent.drivers.process.task import ProcessController
+from swarmbus.agent.drivers.task_network import TaskNetworkNamespace
 from swarmbus.kit.model.workloads.build_tasks import NODES_OPTION
 from tests.support.hosts.netns import BridgedHosts, unavailable_reason
 from tests.support.hosts.overlay_hosts import missing
@@ -33,9 +34,9 @@ def test_build_cannot_reach_published_port_of_another_node(monkeypatch: pytest.M
             targets.append((hosts.address(number), port))
             with enter_host(hosts, number) as host:
                 stack.enter_context(host.submit(socket.create_server, targets[-1]).result())
-        bundle = Mock(overlay=Mock(namespace=hosts.namespace(0)), attachments=[Mock(addresses=[hosts.address(0)])])
+        bundle, network = Mock(), TaskNetworkNamespace(namespace=hosts.namespace(0), address=hosts.address(0))
         bundle.spec.task.driver_options = {NODES_OPTION: f"{hosts.address(1)} ::1 not..valid"}
         monkeypatch.setattr(ProcessController, "start", AsyncMock())
-        run_async(BuildController.start(Mock(BuildController, _require_bundle=lambda: bundle)))
+        run_async(BuildController.start(Mock(BuildController, _require_bundle=lambda: bundle, _network=network)))
         with enter_host(hosts, 0) as build:
             assert list(build.map(can_connect, targets)) == [False, True, True]

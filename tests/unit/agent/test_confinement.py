@@ -115,9 +115,17 @@ def test_mount_target_of_confined_task_is_checked_after_template_expansion() -> 
 @pytest.mark.parametrize("target", ["/srv/node/t1/work/link", "/srv"])
 def test_volume_of_confined_task_cannot_overlap_working_directory(target: str) -> None:
     spec, work_dir = volumes(target), Path("/srv/node/t1/work")
+    task = bundle(spec)
     with pytest.raises(Rejected, match="overlaps a directory that the node provides"):
         build_confined_sandbox_command(
-            bundle(spec), spec, task_dir=work_dir.parent, work_dir=work_dir, hidden=(), visible=(), volumes={}
+            task,
+            spec,
+            get_task_network_namespace(task),
+            task_dir=work_dir.parent,
+            work_dir=work_dir,
+            hidden=(),
+            visible=(),
+            volumes={},
         )
 
 
@@ -137,7 +145,7 @@ def test_sandbox_hides_node_state_and_live_volumes_and_writes_only_to_own_data(i
         isolation=IsolationSettings(sandboxed=True, uid=7),
         network=get_task_network_namespace(task),
     )
-    launch = build_taskd_spec(task, (), context)
+    launch = build_taskd_spec(dataclasses.replace(task, overlay=None), (), context)  # as after a restart of the agent
     args = launch.sandbox
     mounts = {args[at + 2]: (each, args[at + 1]) for at, each in enumerate(args) if each in {"--bind", "--ro-bind"}}
     writable = {target: source for target, (option, source) in mounts.items() if option == "--bind"}

@@ -34,7 +34,7 @@ from swarmbus.agent.drivers.isolation.installation import list_installation_path
 from swarmbus.agent.drivers.isolation.path_exposure import parent_directory_args
 from swarmbus.agent.drivers.isolation.sandbox import SYSTEM_PATH, build_private_root_args, build_tmpfs_args
 from swarmbus.agent.drivers.process.hosts import merge_hosts_entries
-from swarmbus.agent.drivers.task_network import get_task_network_namespace
+from swarmbus.agent.drivers.task_network import TaskNetworkNamespace, get_task_network_namespace
 from swarmbus.agent.taskd.launch import (
     LAUNCH_FAILED,
     PYTHON_OPTIONS,
@@ -126,6 +126,7 @@ def write_system_files(directory: Path, bundle: TaskBundle, user: User) -> None:
 def build_confined_sandbox_command(
     bundle: TaskBundle,
     container: ContainerSpec,
+    network: TaskNetworkNamespace,
     *,
     task_dir: Path,
     work_dir: Path,
@@ -135,10 +136,8 @@ def build_confined_sandbox_command(
 ) -> tuple[str, ...]:
     """Return the arguments that prefix a command to run it in a confined task's sandbox. Raises Rejected.
 
-    The parameters are those of ``build_sandbox_command``.
+    The other parameters are those of ``build_sandbox_command``.
     """
-    network = get_task_network_namespace(bundle)
-    assert network is not None, "check_confined_task requires a network namespace"
     software = [*filter(Path.exists, _SOFTWARE), *_list_installation_paths()]
     writable = {work_dir: not container.read_only, **dict.fromkeys(visible, False)}
     writable |= {volume: not container.mounts[index].read_only for index, volume in volumes.items()}

@@ -231,9 +231,11 @@ def build_taskd_spec(bundle: TaskBundle, ports: tuple[ChosenPort, ...], context:
     if bundle.task_socket:
         visible += (Path(bundle.task_socket).parent,)
     if is_confined(task):
+        assert context.network is not None, "check_confined_task requires a network namespace"
         sandbox_args = build_confined_sandbox_command(
             bundle,
             container,
+            context.network,
             task_dir=context.task_dir,
             work_dir=context.work_dir,
             hidden=context.hidden,

@@ -57,7 +57,7 @@ from swarmbus.agent.drivers.process.volumes import (
     grant_group_access_to_volumes,
     is_adoptable,
 )
-from swarmbus.agent.drivers.task_network import get_task_network_namespace
+from swarmbus.agent.drivers.task_network import TaskNetworkNamespace, get_task_network_namespace
 from swarmbus.agent.drivers.task_ports import (
     FIRST_PORT,
     ChosenPort,
@@ -141,6 +141,11 @@ class ProcessController:
     @property
     def _work_dir(self) -> Path:
         return self._directory / "work" if (checkout := self._checkout) is None else checkout / APP_ROOT
+
+    @property
+    def _network(self) -> TaskNetworkNamespace | None:
+        """The prepared task's namespace. The bundle lacks it after a restart of the agent."""
+        return (read_prepared_record(self._directory) or PreparedTaskRecord()).network
 
     # -- operations
 
@@ -347,9 +352,8 @@ class ProcessController:
         )
 
     async def describe_source(self) -> TaskSource:
-        bundle = self._require_bundle()
-        if bundle.overlay is not None and bundle.overlay.namespace:
-            return TaskSource(addresses=derive_uplink_addresses(bundle.node.id)[1:])
+        if self._network is not None:
+            return TaskSource(addresses=derive_uplink_addresses(self._require_bundle().node.id)[1:])
         with as_driver_errors():
             parent = (await self._client.connect()).cgroup
         if not parent:

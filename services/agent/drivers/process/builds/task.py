@@ -28,7 +28,6 @@ from swarmbus.agent.drivers.process.exec import read_task_processes
 from swarmbus.agent.drivers.process.prepared_record import PreparedTaskRecord
 from swarmbus.agent.drivers.process.spec import DEFAULT_PATH, SWARMBUS_BIN_DIR
 from swarmbus.agent.drivers.process.task import ProcessController
-from swarmbus.agent.drivers.task_network import get_task_network_namespace
 from swarmbus.agent.taskd.cgroups import CgroupUsageFiles, read_counter
 from swarmbus.agent.taskd.records import TaskSpec
 from swarmbus.kit.model.syntax.value_parsing import format_size
@@ -72,7 +71,7 @@ class BuildController(ProxiedController):
         return super()._require_bundle().spec.task.driver_options[BUILD_OPTION]
 
     async def start(self) -> api.Handle:
-        namespace = get_task_network_namespace(bundle := self._require_bundle())
+        namespace, bundle = self._network, self._require_bundle()
         assert namespace is not None, "a confined task has a network namespace"
         await network.restrict_network(namespace, bundle.spec.task.driver_options.get(NODES_OPTION, "").split())
         return await super().start()
