@@ -128,10 +128,15 @@ def test_removal_waits_for_database_of_preview(monkeypatch: pytest.MonkeyPatch, 
     assert bool(cluster.databases) == expires
 
 
-def test_restore_of_database_attaches_it_as_before(cluster: Cluster) -> None:
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_restore_of_database_attaches_it_as_before(cluster: Cluster, monkeypatch, is_repeated: bool) -> None:
     cluster.run(to_step("attach shop_db shop --as MAIN -e DB_HOST -d"))
     key = VolumeKey(engine="", name=SHOP.instance.archive_volume)
     back_up(cluster, key)
+    if is_repeated:
+        with monkeypatch.context() as patched, pytest.raises(FailedPrecondition):  # noqa: PT012 - the patch causes it
+            patched.setattr(remote_backup, "back_up_everywhere", AsyncMock(side_effect=FailedPrecondition("it failed")))
+            remove(cluster)
     attach = "db attach shop_db shop '--env=DB_HOST={host}' --as MAIN"
     assert f"--app shop --instance {key.name} --from s3://host/bucket && swarmctl {attach}`" in remove(cluster)
 

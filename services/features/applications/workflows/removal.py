@@ -30,8 +30,8 @@ from swarmbus.features.volume_backups.records import CLUSTER_DESTINATION
 from swarmbus.features.volume_backups.workflows.backup import fail_at_first_attempt, wait_for_run
 from swarmbus.features.volume_backups.workflows.policies import fetch_policies, find_policy, start_run
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from swarmbus.kit.model.apps.app import App, AppChange
-from swarmbus.kit.model.attachments import list_attachments
+from swarmbus.kit.model.apps.app import App, AppChange, AttachmentRequest
+from swarmbus.kit.model.attachments import Attachment, list_attachments
 from swarmbus.kit.model.networking.ingress import get_acme_hosts_by_secret
 from swarmbus.kit.model.objects import Service, get_stack_name
 from swarmbus.kit.model.objects_part import get_data_store_name
@@ -185,7 +185,9 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
 
 def _format_attaching(plan: RemovalPlan, database: Database) -> Iterator[str]:
     """Yield the commands that attach a restored database. To a setup, it looks like an unused database."""
-    attachments = (*list_attachments(service.spec) for service in plan.services)
+    # A repeated removal finds no services.
+    attachments: list[AttachmentRequest | Attachment] = [*plan.record.attachments]
+    attachments += (*list_attachments(service.spec) for service in plan.services)
     for prefix, attachment in {each.prefix: each for each in attachments if each.name == database.name}.items():
         flags = [f"--env={name}={template}" for name, template in attachment.templates.items()]
         if prefix != URL_PREFIXES[database.engine]:
