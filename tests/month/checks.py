@@ -112,7 +112,7 @@ class Checks:
     def check_diagnosis(self) -> None:
         """During a fault, wait until each site serves or is named. If ``why`` fails, it claims nothing."""
 
-        def describe_silence() -> str:
+        def describe_unnamed_outage() -> str:
             broken = [
                 site.name for site in self._deployed if isinstance(self._hosts.request(site.url, timeout_s=3), str)
             ]
@@ -122,7 +122,7 @@ class Checks:
             unnamed = {*broken} - {issue["stack"] for issue in issues if issue["severity"] == "bad"}
             return f"why doesn't name {' or '.join(unnamed)}, which is down" if unnamed else ""
 
-        if problem := poll(describe_silence, DIAGNOSIS_S):
+        if problem := poll(describe_unnamed_outage, DIAGNOSIS_S):
             self._report(Rule.DIAGNOSIS, problem)
 
     def wait_for_backups(self) -> dict[str, float]:

@@ -233,8 +233,8 @@ class Owner:
         site.has_uploads = True
         poll(lambda: "" if any(each.startswith("file") for each in site.writes.copy()) else "no upload yet", 10)
 
-    def look(self, name: str) -> None:
-        """Ask for the version in each way that runs a command. These change nothing."""
+    def inspect(self, name: str) -> None:
+        """Read the version in each way that runs a command. These change nothing."""
         version = self._sites[name].get("version")
         for command in (f"exec {name}_web cat data/prices.txt", f"run -a {name} -- cat data/prices.txt"):
             if not (result := self._require(f"swarmctl {command}")).code and result.output != version:

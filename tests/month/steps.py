@@ -43,7 +43,7 @@ def generate_steps(rng: random.Random, count: int) -> list[str]:
         (3, lambda: overlap(site(), f"kill {pick(*PROCESSES)} {host()}")),
         (1, lambda: overlap(site(), f"reboot {host()}")),
         (3, lambda: f"roll_back {site()}"),
-        (3, lambda: f"look {site()}"),
+        (3, lambda: f"inspect {site()}"),
         (2, lambda: f"upload {site()}"),
         (2, lambda: f"domain {site()} {pick('add', 'add', 'rm')} {pick('a', 'b')}"),
         (2, lambda: f"protect {site()}"),
@@ -66,15 +66,15 @@ def generate_steps(rng: random.Random, count: int) -> list[str]:
 
 def reduce_steps(steps: Sequence[str], fails: Callable[[list[str]], bool], attempts: int) -> list[str]:
     """Return the shortest failing selection that these attempts find. The last step failed, so it stays."""
-    kept, size = list(steps), len(steps) - 1
+    shortest, size = list(steps), len(steps) - 1
     while size:
         start = 0
-        while start < len(kept) - 1 and attempts:
+        while start < len(shortest) - 1 and attempts:
             attempts -= 1
-            shorter = [*kept[:start], *kept[min(start + size, len(kept) - 1) :]]
+            shorter = [*shortest[:start], *shortest[min(start + size, len(shortest) - 1) :]]
             if fails(shorter):
-                kept = shorter
+                shortest = shorter
             else:
                 start += size
         size //= 2
-    return kept
+    return shortest

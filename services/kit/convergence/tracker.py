@@ -141,7 +141,7 @@ class Convergence:
         )
 
     def _has_run_ended(self, groups: tuple[Group, ...]) -> bool:
-        """Return whether a job's run has completed or failed, as opposed to one that another run has cut short."""
+        """Return whether a job's run has completed or failed, and was not cut short by another run."""
         done, desired = self._count_done_and_desired(groups)
         return 0 < done == desired or bool(self._find_slot_failure(groups))
 

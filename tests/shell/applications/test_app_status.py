@@ -94,7 +94,7 @@ def test_app_status_depends_only_on_its_own_services(
         ((0, 0), (1, 0), True, "down"),
         ((1, 1), (1, 1), True, "down"),
         ((1, 0), (0, 0), True, "degraded"),
-        ((1, 1), (1, 1), False, "running"),  # A new leader hasn't heard from the node yet.
+        ((1, 1), (1, 1), False, "running"),  # The node is registering with a new leader.
     ],
 )
 def test_application_is_down_if_no_reachable_task_serves_its_ports(web, worker, is_failing: bool, status: str) -> None:

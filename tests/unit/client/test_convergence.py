@@ -298,7 +298,7 @@ def test_scheduled_job_is_converged_until_its_first_run() -> None:
     ("state", "stage"),
     [(TaskState.FAILED, Stage.FAILED), (TaskState.COMPLETE, Stage.CONVERGED), (TaskState.SHUTDOWN, Stage.WORKING)],
 )
-def test_run_has_its_own_outcome_although_next_one_starts_at_once(state: TaskState, stage: Stage) -> None:
+def test_run_has_its_own_outcome_although_next_one_starts_immediately(state: TaskState, stage: Stage) -> None:
     mode = ReplicatedJob(schedule=CronSchedule(cron="* * * * *"))
     job = service(spec=spec(mode, restart=RestartCondition.NONE), job_status=JobStatus(iteration=1))
     view = Convergence(job, [task("a", 1, RUNNING, job_iteration=1)], [])

@@ -40,7 +40,7 @@ class SlotProgress(Value):
     reason: str = ""
     """The task's error, or else its status message. For a running task, any notable part of the status message."""
     has_failed: bool = False
-    """Whether the task has failed, or is the retry of one that has."""
+    """Whether the task has failed, or retries a failed task."""
 
 
 class Progress(Value):
