@@ -5,6 +5,7 @@ import os
 import sys
 import threading
 import time
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -14,12 +15,22 @@ RELEASE = json.loads(Path("release.json").read_text())
 FLAW = "web" if os.environ.get("GREETING") == "crash" else RELEASE["flaw"]
 DIRECTORIES = ("media", "data")
 """The first upload creates one, and the other also has a committed file."""
+IDLE_CONNECTIONS = []
 
 
 def query(statement, *values):
-    with psycopg.connect(os.environ["DATABASE_URL"]) as database:
-        cursor = database.execute(statement, values)
-        return [row[0] for row in cursor] if cursor.description else []
+    """Use a pool, as frameworks do. Every statement can be repeated if its idle connection turns out to be closed."""
+    with suppress(IndexError, psycopg.OperationalError):
+        return execute(IDLE_CONNECTIONS.pop(), statement, values)
+    database = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True, tcp_user_timeout=5000)
+    return execute(database, statement, values)
+
+
+def execute(database, statement, values):
+    cursor = database.execute(statement, values)
+    rows = [row[0] for row in cursor] if cursor.description else []
+    IDLE_CONNECTIONS.append(database)
+    return rows
 
 
 def exit_if_poisoned():
