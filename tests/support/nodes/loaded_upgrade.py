@@ -132,7 +132,7 @@ class _Scenario:
         make_self_contained(copy, INTERPRETER)  # 0.5.0 can't deploy a Python with links to the host's files.
 
     def _create_cluster(self) -> None:
-        for number, (server, address) in enumerate(zip(self._servers, self._addresses, strict=True)):
+        for number, address in enumerate(self._addresses):
             role = "manager" if number < MANAGERS else "worker"
             self._swarmctl(f"node add --role {role} {address}" if number else f"init --name prod {address}")
 
