@@ -28,6 +28,8 @@ class ManagedTask(Struct, eq=False):
     stored_status: TaskStatus
     """The latest status that is on disk and may be reported."""
     controller: Controller | None = None
+    is_partial: bool = False
+    """Whether the controller's bundle may lack something that preparing or starting the task needs."""
     firewall_source: SupportsFirewall | None = None
     """The driver's controller, if the firewall protects the task's ports."""
     packet_source: SupportsTaskSource | None = None

@@ -639,6 +639,8 @@ class TaskRunner:
             self._dispatch_task_event(entry, RetryNow())
 
     async def _get_or_create_controller(self, entry: ManagedTask, *, partial: bool) -> api.Controller:
+        if entry.is_partial and not partial:
+            await self._close_controller(entry)
         if entry.controller is None:
             driver = self._drivers.find(entry.spec.task.driver)
             driver_secrets = () if partial else self._worker.get_driver_backed_secrets(entry.spec)
@@ -661,7 +663,7 @@ class TaskRunner:
             checkout, uid = self.files.describe_for_bundle(entry)
             bundle, copy = replace(bundle, checkout=checkout, app_uid=uid), entry.spec.task.copies
             entry.controller = await driver.controller(bundle, entry.machine.handle)
-            entry.required_directories = bundle.required_directories
+            entry.is_partial, entry.required_directories = partial, bundle.required_directories
             self._apply_port_access(entry)
             if self._firewall.is_enabled and bundle.ports and isinstance(entry.controller, api.SupportsFirewall):
                 entry.firewall_source = entry.controller

@@ -710,6 +710,30 @@ def test_following_logs_works_for_task_prepared_before_agent_restart(tmp_path: P
     run_async(scenario())
 
 
+def test_task_starts_with_full_bundle_although_its_controller_was_needed_before_assignments(tmp_path: Path) -> None:
+    reference = SecretReference(secret_id=SecretId("secret"), secret_name="token", target=FileTarget(name="token"))
+    secret = Secret(id=SecretId("secret"), spec=SecretSpec(annotations=Annotations(name="token"), data=b"x"))
+
+    async def scenario() -> None:
+        async with one_world(tmp_path) as world:
+            dispatcher, spec = world.dispatcher, make_spec(container=ContainerSpec(secrets=(reference,)))
+            async with world.agent():
+                dispatcher.assign(make_task(desired=TaskState.READY), specs=(spec,), secrets=(secret,))
+                await dispatcher.saw(ONE, TaskState.READY)
+            await world.shut()
+            async with world.agent() as app:
+                await eventually(lambda: ONE in app.tasks.entries)
+                entry = app.tasks.entries[ONE]
+                assert not (await app.tasks.get_controller(entry))._bundle.payloads
+                await world.open()
+                await eventually(lambda: len(dispatcher.registrations) == 2)
+                dispatcher.assign(make_task())
+                await dispatcher.saw(ONE, TaskState.RUNNING)
+                assert entry.controller._bundle.payloads
+
+    run_async(scenario())
+
+
 def test_slow_log_reader_uses_bounded_memory_and_loses_nothing(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with one_agent(tmp_path) as (_, dispatcher):

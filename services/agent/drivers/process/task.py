@@ -319,7 +319,8 @@ class ProcessController:
 
     async def export_app(self, image: str, checkout: Path, roots: Mapping[str, str]) -> None:
         bundle, apps = self._require_bundle(), self._state.storage.apps
-        self._validate_task(bundle)
+        if read_prepared_record(self._directory) is None:  # Otherwise, it was validated, and its bundle may be partial.
+            self._validate_task(bundle)
         user = process_spec.get_effective_user(bundle.container, choose_isolation(bundle, self._state.no_sandbox))
         (top := checkout / APP_ROOT).mkdir(mode=0o700)
         if user is not None:
