@@ -310,7 +310,7 @@ class Owner:
             if not (result := self.terminal.run(f"{command} --confirm {name}")).code:
                 self._report(Rule.BACKUP, f"`{command}` succeeds without the last backup that it promises")
             if storage == "lost":
-                command = re.findall(r"`(swarmctl app rm .*)`", result.text)[-1]
+                command = [command, *re.findall(r"`(swarmctl app rm .*)`", result.text)][-1]
                 self._excuse_writes_after_backups(site, promised)
             else:
                 self._hosts.start_storage()

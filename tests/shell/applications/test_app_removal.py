@@ -21,11 +21,12 @@ from swarmbus.features.databases.workflows.attachments import attach_database
 from swarmbus.features.volume_backups.spec.options import BackupOptions
 from swarmbus.features.volume_backups.workflows.policies import apply_volume_options
 from swarmbus.kit.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
-from swarmbus.kit.model.apps.app import AppChange
-from swarmbus.kit.model.objects import JobStatus, Resource, SavedVolume, Service
+from swarmbus.kit.model.apps.app import App, AppChange, AttachmentRequest, Trust
+from swarmbus.kit.model.objects import JobStatus, Resource, SavedVolume, Secret, Service
+from swarmbus.kit.model.security.certificates import ORDERED_FROM
 from swarmbus.kit.model.security.users import KIND_SPEC, User, UserRole, encode_user_resource
 from swarmbus.kit.model.spec_edits import add_labels, replace_container, replace_task
-from swarmbus.kit.model.specs import Mount
+from swarmbus.kit.model.specs import Annotations, Mount, SecretSpec
 from swarmbus.kit.model.states import MountType
 from swarmbus.kit.model.storage.local_volumes import VolumeKey
 from swarmbus.kit.state.transaction import build_update_op, create
@@ -139,6 +140,28 @@ def test_restore_of_database_attaches_it_as_before(cluster: Cluster, monkeypatch
             remove(cluster)
     attach = "db attach shop_db shop '--env=DB_HOST={host}' --as MAIN"
     assert f"--app shop --instance {key.name} --from s3://host/bucket && swarmctl {attach}`" in remove(cluster)
+
+
+def test_restore_does_not_approve_request_of_operator(cluster: Cluster) -> None:
+    request = AttachmentRequest(
+        noun="database", name="shop_db", prefix="X", templates={"LD_PRELOAD": "/x.so"}, trust=Trust.OPERATOR
+    )
+    back_up(cluster, VolumeKey(engine="", name=SHOP.instance.archive_volume))
+    plan = cluster.run(lambda context: app_removal.plan_removal(context, "shop"))
+    requests = (request, replace(request, prefix="Y", templates={}, trust=Trust.APPROVED))
+    printed = str([*app_removal.describe_removal(plan._replace(record=App(attachments=requests)), cluster.now)])
+    assert ("LD_PRELOAD" in printed, "db attach shop_db shop --as Y" in printed) == (False, True)
+
+
+def test_certificates_are_removed_although_last_backup_fails(cluster: Cluster, monkeypatch) -> None:
+    monkeypatch.setattr(app_removal, "get_acme_hosts_by_secret", lambda _: {"shop-certificate": ()})
+    annotations = Annotations(name="shop-certificate", labels={ORDERED_FROM: "https://ca.example"})
+    cluster.write(create(Secret(id="certificate", spec=SecretSpec(annotations=annotations, data=b"key"))))
+    monkeypatch.setattr(remote_backup, "back_up_everywhere", AsyncMock(side_effect=FailedPrecondition("it failed")))
+    with pytest.raises(FailedPrecondition):
+        remove(cluster)
+    remove(cluster, "shop --no-backup --confirm shop")
+    assert "shop-certificate" not in list_objects(cluster)
 
 
 def back_up(cluster: Cluster, key: VolumeKey) -> Service:

@@ -185,8 +185,10 @@ def describe_removal(plan: RemovalPlan, now: float) -> Iterator[str]:
 
 def _format_attaching(plan: RemovalPlan, database: Database) -> Iterator[str]:
     """Yield the commands that attach a restored database. To a setup, it looks like an unused database."""
-    # A repeated removal finds no services.
-    attachments: list[AttachmentRequest | Attachment] = [*plan.record.attachments]
+    # A repeated removal finds no services. An admin who runs a command approves it, so it has no operator's request.
+    attachments: list[AttachmentRequest | Attachment] = [
+        request for request in plan.record.attachments if request.is_approved and not request.unapproved_templates
+    ]
     attachments += (*list_attachments(service.spec) for service in plan.services)
     for prefix, attachment in {each.prefix: each for each in attachments if each.name == database.name}.items():
         flags = [f"--env={name}={template}" for name, template in attachment.templates.items()]
@@ -236,6 +238,7 @@ async def _remove_data(context: Context, plan: RemovalPlan) -> None:
     note = context.output.print_to_stderr
     if not await wait_for_exits(context, plan.services):
         raise FailedPrecondition(f"a process of {plan.app} has not stopped, and its data remains: try again")
+    await _remove_certificates(context, (*get_acme_hosts_by_secret(x.spec) for x in plan.services))
     if plan.backs_up:
         await _back_up_last_writes(context, plan)
     for user in await _list_teammates(context, plan.app):
@@ -257,7 +260,6 @@ async def _remove_data(context: Context, plan: RemovalPlan) -> None:
         if key in plan.volumes or key.name in directories:  # A process can write its first file as it stops.
             note(f"deleting the files in {key.name}")
             await removal.remove_volume(context, key.name, key.engine)
-    await _remove_certificates(context, (*get_acme_hosts_by_secret(x.spec) for x in plan.services))
     if (await fetch_app(context.client, plan.app)).entries:
         await update_app(context.client, plan.app, lambda old: AppChange(remove=tuple(old.entries.values())))
 
