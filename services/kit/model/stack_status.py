@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from swarmbus.kit.model.ids import ServiceId
@@ -29,12 +29,20 @@ def is_in_maintenance(spec: ServiceSpec) -> bool:
     return any(port.ingress.http is not None and port.ingress.http.maintenance for port in get_effective_ports(spec))
 
 
+def count_reachable(counts: Counts, *, is_failing: bool) -> int:
+    """Count the running tasks. Without an issue, a node that isn't responding is only registering with a new leader."""
+    return counts.running - counts.unknown if is_failing else counts.running
+
+
 def summarize_status(
-    processes: Sequence[Service], counts: Mapping[ServiceId, Counts], release: Release | None, *, is_failing: bool
+    processes: Sequence[Service],
+    counts: Mapping[ServiceId, Counts],
+    release: Release | None,
+    failing_ids: Collection[str],
 ) -> str:
     """Return ``running``, ``degraded``, ``down``, ``asleep``, ``stopped``, ``maintenance``, or a release's state.
 
-    It is down if none of its processes runs, or none of those with ports.
+    It is down if none of its processes runs, or none of those with ports. ``failing_ids`` include its databases.
     """
     if release is not None and release.state.is_active:
         return release.state.value
@@ -42,12 +50,11 @@ def summarize_status(
         return MAINTENANCE
     awake = (each for each in processes if not is_job(each.spec) and not is_asleep(each))
     wanted = {each.id: counts[each.id] for each in awake if each.id in counts and counts[each.id].desired}
-    # Without an issue, a node that isn't responding may only be registering with a new leader.
-    lost = {key for key, each in wanted.items() if each.running == (each.unknown if is_failing else 0)}
-    serving = {each.id for each in processes if get_effective_ports(each.spec)}
+    lost = {key for key, each in wanted.items() if not count_reachable(each, is_failing=key in failing_ids)}
+    serving = {x.id for x in processes if get_effective_ports(x.spec) and (x.id in wanted or is_asleep(x))}
     if lost and (lost == wanted.keys() or (serving and serving <= lost)):
         return "down"
-    if is_failing or any(each.running < each.desired for each in wanted.values()):
+    if failing_ids or any(each.running < each.desired for each in wanted.values()):
         return "degraded"
     if wanted or all(is_job(each.spec) for each in processes):
         return "running"

@@ -44,8 +44,7 @@ def build_stack_rows(
         deployed = [services[row["id"]] for row in rows if is_stack_process(services[row["id"]].spec)]
         app = [service for service in deployed if is_app_process(service.spec)]
         listed, release = select_stack_issues(issues, name), releases.get(name)
-        is_failing = any(row["id"] in failing_ids for row in rows)
-        status = summarize_status(app or deployed, counts, release, is_failing=is_failing)
+        status = summarize_status(app or deployed, counts, release, failing_ids & {row["id"] for row in rows})
         if own := [issue for issue in listed if issue.stack == name]:
             health, text = _describe_issues(own)
         elif unknown:

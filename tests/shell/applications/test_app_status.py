@@ -89,22 +89,25 @@ def test_app_status_depends_only_on_its_own_services(
 
 
 @pytest.mark.parametrize(
-    ("web", "worker", "is_failing", "status"),
+    ("web", "worker", "failing", "status"),
     [
-        ((0, 0), (1, 0), True, "down"),
-        ((1, 1), (1, 1), True, "down"),
-        ((1, 0), (0, 0), True, "degraded"),
-        ((1, 1), (1, 1), False, "running"),  # The node is registering with a new leader.
+        ((0, 0), (1, 0), {"web"}, "down"),
+        ((1, 1), (1, 1), {"web", "worker"}, "down"),
+        ((1, 0), (0, 0), {"worker"}, "degraded"),
+        # The node is registering with a new leader.
+        ((1, 1), (1, 1), set(), "running"),
+        ((1, 1), (0, 0), {"worker"}, "degraded"),
     ],
 )
-def test_application_is_down_if_no_reachable_task_serves_its_ports(web, worker, is_failing: bool, status: str) -> None:
-    specs = {"web": replace_ports(build_spec("web"), (PortConfig(target_port=80),)), "worker": build_spec("worker")}
+def test_application_is_down_if_no_reachable_task_serves_its_ports(web, worker, failing: set[str], status: str) -> None:
+    served = replace_ports(build_spec("web"), (PortConfig(target_port=80),))
+    specs = {"web": served, "worker": build_spec("worker")}
     services = [Service(id=name, spec=replace(spec, mode=Replicated(replicas=1))) for name, spec in specs.items()]
     counts = {
         name: ServiceStatus(service_id=name, desired=1, running=running, unknown=unknown)
         for name, (running, unknown) in {"web": web, "worker": worker}.items()
     }
-    assert summarize_status(services, counts, None, is_failing=is_failing) == status
+    assert summarize_status([*services, Service(id="stopped", spec=served)], counts, None, failing) == status
 
 
 def test_stack_ls_omits_archiver_and_backup_job_that_stack_services_lists(run: Any) -> None:

@@ -18,7 +18,7 @@ from swarmbus.kit.model.releases.commits import find_code_release
 from swarmbus.kit.model.releases.records import Release
 from swarmbus.kit.model.security.users import UserRole
 from swarmbus.kit.model.specs import ReplicatedJob, is_job
-from swarmbus.kit.model.stack_status import is_in_maintenance, summarize_status
+from swarmbus.kit.model.stack_status import count_reachable, is_in_maintenance, summarize_status
 from swarmbus.kit.model.stacks import may_access_stack
 from swarmbus.kit.model.status.issues import list_failing_ids
 from swarmbus.kit.model.status.status_text import format_status_message
@@ -108,11 +108,7 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
     volumes, names = await list_visible_volumes(client), {each.id: each.name for each in nodes}
     failing_ids = list_failing_ids(issues)
     candidates = await client.services.list() if failing_ids else ()
-    failing_stacks = {
-        get_stack_name(service)
-        for service in candidates
-        if service.id in failing_ids and not is_supporting_service(service.spec)
-    }
+    failing = [x for x in candidates if x.id in failing_ids and not is_supporting_service(x.spec)]
     scheduled = tuple(service.id for service in services if _get_schedule(service))
     runs = await client.tasks.list(Filters(service_ids=scheduled)) if scheduled else ()
     last_runs = {task.service_id: task for task in sorted(runs, key=lambda task: task.meta.created_at)}
@@ -121,12 +117,15 @@ async def _summarize(context: Context, apps: Mapping[str, Sequence[Service]]) ->
         history = histories[app]
         newest, code = history[-1] if history else None, find_code_release((each.spec for each in own), history)
         routes = [x.ingress.http for each in own for x in get_effective_ports(each.spec) if x.ingress.http is not None]
-        processes = tuple(_summarize_process(app, each, statuses.get(each.id), last_runs.get(each.id)) for each in own)
+        processes = tuple(
+            _summarize_process(app, x, statuses.get(x.id), last_runs.get(x.id), is_failing=x.id in failing_ids)
+            for x in own
+        )
         reasons = (f"{x.name} {why}" for x in own if (why := admin_only.describe(x.spec, is_current=True)))
         allowed = (name for name, stacks in (operators or {}).items() if may_access_stack(app, stacks))
         info = AppInfo(
             name=app,
-            status=summarize_status(own, statuses, newest, is_failing=app in failing_stacks),
+            status=summarize_status(own, statuses, newest, {x.id for x in failing if get_stack_name(x) == app}),
             url=_choose_url(app, (*list_published_addresses(each, nodes, hosts) for each in own)),
             release=newest,
             commit=code.commit if code else "",
@@ -167,11 +166,13 @@ def _get_schedule(service: Service) -> str:
     return "" if schedule is None else f"{schedule.cron} {schedule.time_zone}"
 
 
-def _summarize_process(app: str, service: Service, status: ServiceStatus | None, last_run: Task | None) -> AppProcess:
+def _summarize_process(
+    app: str, service: Service, status: ServiceStatus | None, last_run: Task | None, *, is_failing: bool
+) -> AppProcess:
     return AppProcess(
         name=service.name.removeprefix(f"{app}_"),
         service=service.name,
-        running=status.running - status.unknown if status else 0,
+        running=count_reachable(status, is_failing=is_failing) if status else 0,
         desired=status.desired if status else 0,
         is_job=is_job(service.spec),
         is_asleep=is_asleep(service),
