@@ -24,6 +24,7 @@ from swarmbus.kit.model.specs import Replicated
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.health_summary import BAD
 from swarmbus.kit.model.status.issues import SAFE_MODE_ID
+from swarmbus.kit.state.transaction import build_update_op
 from swarmbus.operations.apps import fetch_app
 from swarmbus.operations.context import CallbackReporter, Context
 from swarmbus.releases.workflows.deploying.deployment import Deployment
@@ -358,6 +359,10 @@ def test_rejected_migration_leaves_stack_healthy(run):
             await deploying
         assert (blog.images()["web"], await list_failures()) == ("v1", [])
         assert any("failed in release 2" in issue.text for issue in await blog.client.issues.list())
+        stored = blog.state.find_service_by_name("blog_release")
+        blog.swarm.write(build_update_op(stored))  # A recovery also stores the job again, without running it.
+        await eventually(lambda: blog.state.services[stored.id].meta.updated_at > stored.meta.updated_at)
+        assert await list_failures() == []
         await blog.roll_back()
         await change_variables(create_deployment(blog), "blog", {"X": "3"})
         assert not (await blog.client.why("blog_release")).issues

@@ -195,14 +195,16 @@ def was_job_left_behind(context: IssueContext, service: Service) -> bool:
     if get_permitted_completion(service.spec) is not Completion.ONCE:
         return False
     records = context.compute_once(_StackIndex).decode(get_stack_name(service))
+    # A recovery stores a job again, but doesn't run it.
+    ran_at = service.meta.updated_at if service.job_status is None else service.job_status.last_execution
     has_verified = False
     for record in records:
         release = record.release
         if release.state is ReleaseState.SUCCEEDED:
             has_verified = True
-            if release.restores and service.meta.updated_at < release.started_at and service.name not in release.images:
+            if release.restores and ran_at < release.started_at and service.name not in release.images:
                 return True
-        has_failed = service.name in release.failed_services and service.meta.updated_at <= release.finished_at
+        has_failed = service.name in release.failed_services and ran_at <= release.finished_at
         if has_verified and has_failed and _stopped_at_jobs(record):
             return True
     return False
