@@ -242,7 +242,7 @@ def test_failing_application_shows_issues_of_why(site: Site, fault: str) -> None
         site.swarmctl("cluster", "update", "--dispatcher-heartbeat", "1s")
         site.run(blog.swarm.start_agent("worker")).beats = False
         wait_until(lambda: blog.swarm.node_state("worker") is NodeState.DOWN, "the node is down", 40)
-    check_health(site, "degraded bad" if fault == "node down" else "down bad")
+    check_health(site, "down bad")
 
 
 def check_coverage(site: Site, expected: str) -> None:
