@@ -37,6 +37,10 @@ def test_build_cannot_reach_published_port_of_another_node(monkeypatch: pytest.M
         bundle, network = Mock(), TaskNetworkNamespace(namespace=hosts.namespace(0), address=hosts.address(0))
         bundle.spec.task.driver_options = {NODES_OPTION: f"{hosts.address(1)} ::1 not..valid"}
         monkeypatch.setattr(ProcessController, "start", AsyncMock())
-        run_async(BuildController.start(Mock(BuildController, _require_bundle=lambda: bundle, _network=network)))
+        run_async(
+            BuildController.start(
+                Mock(BuildController, _require_bundle=lambda: bundle, _prepared=Mock(network=network))
+            )
+        )
         with enter_host(hosts, 0) as build:
             assert list(build.map(can_connect, targets)) == [False, True, True]

@@ -57,7 +57,7 @@ from swarmbus.agent.drivers.process.volumes import (
     grant_group_access_to_volumes,
     is_adoptable,
 )
-from swarmbus.agent.drivers.task_network import TaskNetworkNamespace, get_task_network_namespace
+from swarmbus.agent.drivers.task_network import get_task_network_namespace
 from swarmbus.agent.drivers.task_ports import (
     FIRST_PORT,
     ChosenPort,
@@ -143,9 +143,9 @@ class ProcessController:
         return self._directory / "work" if (checkout := self._checkout) is None else checkout / APP_ROOT
 
     @property
-    def _network(self) -> TaskNetworkNamespace | None:
-        """The prepared task's namespace. The bundle lacks it after a restart of the agent."""
-        return (read_prepared_record(self._directory) or PreparedTaskRecord()).network
+    def _prepared(self) -> PreparedTaskRecord:
+        """Empty before ``prepare``. Unlike the bundle, it has the task's network after a restart of the agent."""
+        return read_prepared_record(self._directory) or PreparedTaskRecord()
 
     # -- operations
 
@@ -206,7 +206,7 @@ class ProcessController:
 
     async def inspect(self) -> api.Observed:
         info = await self._fetch_task_info()
-        prepared = read_prepared_record(self._directory) or PreparedTaskRecord()
+        prepared = self._prepared
         address = prepared.network.address if prepared.network is not None else ""
         note = ""
         if prepared.private_directory:
@@ -330,7 +330,7 @@ class ProcessController:
             await run_to_end(apps.copy_app_to_task_directory, top, program.app, user)
 
     def get_file_owner(self) -> tuple[int, int] | None:
-        prepared = read_prepared_record(self._directory) or PreparedTaskRecord()
+        prepared = self._prepared
         user = process_spec.get_effective_user(self._require_bundle().container, prepared.isolation)
         return (os.geteuid(), os.getegid()) if user is None else (user.uid, user.gid)
 
@@ -345,7 +345,7 @@ class ProcessController:
         return True
 
     async def list_endpoints(self) -> tuple[TaskEndpoint, ...]:
-        prepared = read_prepared_record(self._directory) or PreparedTaskRecord()
+        prepared = self._prepared
         return tuple(
             TaskEndpoint(protocol=port.need.protocol, port=port.number)
             for port in prepared.ports
@@ -353,7 +353,7 @@ class ProcessController:
         )
 
     async def describe_source(self) -> TaskSource:
-        if self._network is not None:
+        if self._prepared.network is not None:
             return TaskSource(addresses=derive_uplink_addresses(self._require_bundle().node.id)[1:])
         with as_driver_errors():
             parent = (await self._client.connect()).cgroup

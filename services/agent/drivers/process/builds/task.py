@@ -71,7 +71,7 @@ class BuildController(ProxiedController):
         return super()._require_bundle().spec.task.driver_options[BUILD_OPTION]
 
     async def start(self) -> api.Handle:
-        namespace, bundle = self._network, self._require_bundle()
+        namespace, bundle = self._prepared.network, self._require_bundle()
         assert namespace is not None, "a confined task has a network namespace"
         await network.restrict_network(namespace, bundle.spec.task.driver_options.get(NODES_OPTION, "").split())
         return await super().start()
