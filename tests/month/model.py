@@ -1,4 +1,4 @@
-"""The reported state of each site, and the rules that compare it with what visitors get.
+"""The reported state of each site, and the rules that compare it with the responses to its visitors.
 
 The model has no rule for a particular bug, and excuses only physical limits: a killed host drops its requests, and a
 command that was interrupted or overlapped may or may not have taken effect.
