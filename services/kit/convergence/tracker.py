@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 
 from swarmbus.kit.model.ids import SpecVersionId, TaskId, build_spec_version_id
 from swarmbus.kit.model.liveness import get_task_finish_time
-from swarmbus.kit.model.objects import Object, Service, SpecVersion, Task
+from swarmbus.kit.model.objects import Object, Service, SpecVersion, Task, get_job_iteration
 from swarmbus.kit.model.specs import (
     Global,
     GlobalJob,
@@ -74,7 +74,7 @@ class Convergence:
         self._ignore_canary = ignore_canary
         self._is_between_runs = is_between_runs
         self._removed = False
-        self._iteration = _get_iteration(service)
+        self._iteration = get_job_iteration(service)
         """The run of a job that is judged. It remains after its end, although the next one may start at that moment."""
         self._failures: dict[SlotKey, list[Task]] = {}
         """The tasks that failed while this tracker watched. The cluster's task history can be shorter."""
@@ -121,8 +121,8 @@ class Convergence:
 
     def progress(self) -> Progress:
         groups = self._group_tasks_by_slot()
-        if self._iteration != _get_iteration(self._service) and not self._has_run_ended(groups):
-            self._iteration = _get_iteration(self._service)
+        if self._iteration != get_job_iteration(self._service) and not self._has_run_ended(groups):
+            self._iteration = get_job_iteration(self._service)
             groups = self._group_tasks_by_slot()
         done, desired = self._count_done_and_desired(groups)
         if self._is_idle_until_next_run(groups):
@@ -337,10 +337,6 @@ class Convergence:
                 )
             case _:
                 return False
-
-
-def _get_iteration(service: Service) -> int:
-    return 0 if service.job_status is None else service.job_status.iteration
 
 
 def _count_restarts(policy: RestartPolicy, group: Group) -> int:

@@ -575,6 +575,11 @@ def select_objects[ObjectT: Object](objects: Iterable[Object], kind: type[Object
     return [obj for obj in objects if isinstance(obj, kind)]
 
 
+def get_job_iteration(service: Service) -> int:
+    """Return a job's current iteration, or 0 if the service isn't a job."""
+    return 0 if service.job_status is None else service.job_status.iteration
+
+
 def get_stack_name(item: Service | Secret | Config | Network | Volume | Resource) -> str:
     """Return the name of the stack that owns an object, or an empty string."""
     return item.spec.annotations.labels.get(STACK_LABEL, "")

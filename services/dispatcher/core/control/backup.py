@@ -48,7 +48,6 @@ from swarmbus.dispatcher.core.local_volumes.restored_hosts import record_absent_
 from swarmbus.dispatcher.core.planning.control_loop import get_slot_key
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
-    get_job_iteration,
     may_have_started,
     was_stopped_by_node,
 )
@@ -75,6 +74,7 @@ from swarmbus.kit.model.objects import (
     Service,
     Task,
     Volume,
+    get_job_iteration,
 )
 from swarmbus.kit.model.objects_part import list_owner_types
 from swarmbus.kit.model.restored_services import belongs_to_command, restores_previous_spec

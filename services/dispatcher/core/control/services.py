@@ -29,7 +29,6 @@ from swarmbus.dispatcher.core.local_volumes.writers import check_one_writer
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule
 from swarmbus.dispatcher.core.permissions.protection import may_use_newer_versions
 from swarmbus.dispatcher.core.tasks.dependencies import find_dependency_cycle
-from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration
 from swarmbus.dispatcher.core.versions.canary_transitions import (
     IN_PROGRESS,
     apply_canary_rules,
@@ -66,7 +65,7 @@ from swarmbus.kit.model.derived_ids import derive_object_id
 from swarmbus.kit.model.ids import ServiceId
 from swarmbus.kit.model.liveness import is_node_ready, is_task_active, is_task_running
 from swarmbus.kit.model.networking.ingress import effective_port, get_acme_hosts_by_secret, get_tls_secret_names
-from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus
+from swarmbus.kit.model.objects import Endpoint, JobStatus, Named, Service, UpdateStatus, get_job_iteration
 from swarmbus.kit.model.ownership import check_direct_edit, get_owner_hint, get_owner_id, list_released_owners
 from swarmbus.kit.model.paused_activities import Activity, format_resume_command, is_paused
 from swarmbus.kit.model.port_protections import (

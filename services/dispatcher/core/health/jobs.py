@@ -14,9 +14,8 @@ from swarmbus.dispatcher.core.health.remedies import (
 from swarmbus.dispatcher.core.orchestrator.jobs import get_cron_schedule, is_job_run_active
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.planning.time_slicing import run_to_completion
-from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration
 from swarmbus.kit.model.liveness import is_task_running
-from swarmbus.kit.model.objects import Service
+from swarmbus.kit.model.objects import Service, get_job_iteration
 from swarmbus.kit.model.paused_activities import format_resume_command, get_schedule_activity, is_paused
 from swarmbus.kit.model.states import Overlap
 from swarmbus.kit.model.status.issues import Issue, as_final

@@ -49,11 +49,11 @@ from swarmbus.dispatcher.core.local_volumes.problems import diagnose_service_vol
 from swarmbus.dispatcher.core.local_volumes.writers import find_server, list_conflicts
 from swarmbus.dispatcher.core.planning.control_loop import PlannerView
 from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible, is_slot_eligible
-from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, IDLE_REASON, get_job_iteration
+from swarmbus.dispatcher.core.tasks.lifecycle import CANARY_ENDED_REASON, IDLE_REASON
 from swarmbus.kit.features import load_parts
 from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.model.liveness import is_task_active, is_task_running
-from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.objects import Service, Task, get_job_iteration
 from swarmbus.kit.model.paused_activities import is_rehearsal
 from swarmbus.kit.model.restored_services import belongs_to_command
 from swarmbus.kit.model.specs import is_global, is_job

@@ -53,7 +53,6 @@ from swarmbus.dispatcher.core.tasks.exit_reason import describe_exit, describe_t
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     RECOVERED_S,
     exited_on_its_own,
-    get_job_iteration,
     get_restart_policy,
     is_stopped_for_sleep,
     may_restart,
@@ -63,7 +62,7 @@ from swarmbus.kit.messages.issues import Issue
 from swarmbus.kit.messages.task_reports import OUT_OF_MEMORY_S
 from swarmbus.kit.messages.volumes import VolumeProblem
 from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active, is_task_running
-from swarmbus.kit.model.objects import Service, Task, format_node_name
+from swarmbus.kit.model.objects import Service, Task, format_node_name, get_job_iteration
 from swarmbus.kit.model.specs import ReplicatedJob, is_global, is_job
 from swarmbus.kit.model.states import RestartCondition, TaskState
 from swarmbus.kit.model.status.health_summary import (

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.planning.control_loop import SlotKey, can_node_keep_tasks
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     CANARY_ENDED_REASON,
-    get_job_iteration,
     is_stopped_for_sleep,
     may_have_started,
 )
@@ -38,6 +37,7 @@ from swarmbus.kit.model.objects import (
     SpecVersion,
     Task,
     format_node_name,
+    get_job_iteration,
 )
 from swarmbus.kit.model.specs import (
     Replicated,

@@ -24,7 +24,6 @@ from swarmbus.dispatcher.core.tasks.eligible_nodes import is_node_eligible
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     FUTURE_TOLERANCE_S,
     NewId,
-    get_job_iteration,
     get_task_history_limit,
     is_in_future,
     may_restart,
@@ -33,7 +32,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 from swarmbus.dispatcher.core.tasks.replacement import build_task_for_empty_slot
 from swarmbus.kit.model.ids import NodeId, ServiceId, TaskId
 from swarmbus.kit.model.liveness import is_task_active, is_task_live
-from swarmbus.kit.model.objects import JobStatus, Service, Task
+from swarmbus.kit.model.objects import JobStatus, Service, Task, get_job_iteration
 from swarmbus.kit.model.paused_activities import get_schedule_activity, is_paused
 from swarmbus.kit.model.specs import CronSchedule, GlobalJob, ReplicatedJob, is_job
 from swarmbus.kit.model.states import Overlap, TaskState

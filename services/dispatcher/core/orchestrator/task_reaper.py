@@ -25,7 +25,6 @@ from swarmbus.dispatcher.core.planning.time_slicing import Slices, iter_batches
 from swarmbus.dispatcher.core.tasks.lifecycle import (
     exited_on_its_own,
     find_predecessor,
-    get_job_iteration,
     get_task_history_limit,
     needs_no_stop,
     with_desired_state,
@@ -33,7 +32,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 )
 from swarmbus.kit.model.ids import ServiceId, TaskId
 from swarmbus.kit.model.liveness import get_task_finish_time, is_task_active, is_update_in_progress
-from swarmbus.kit.model.objects import Cluster, Service, Task
+from swarmbus.kit.model.objects import Cluster, Service, Task, get_job_iteration
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.workloads.completion import Completion, find_last_stopped_run, get_permitted_completion

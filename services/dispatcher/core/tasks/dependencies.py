@@ -11,11 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from swarmbus.dispatcher.core.planning.control_loop import can_node_keep_tasks, get_slot_key
-from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration
 from swarmbus.dispatcher.core.tasks.started_versions import has_version_run
 from swarmbus.kit.model import specs
 from swarmbus.kit.model.liveness import is_task_active
-from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.objects import Service, Task, get_job_iteration
 from swarmbus.kit.model.specs import is_job
 from swarmbus.kit.model.states import DependencyCondition, TaskState
 from swarmbus.kit.model.workloads.canary import is_canary_task

@@ -15,7 +15,7 @@ from swarmbus.dispatcher.core.planning.control_loop import PlannerView, SlotKey,
 from swarmbus.kit.model.cluster_specs import OrchestrationConfig
 from swarmbus.kit.model.ids import NetworkId, NodeId, TaskId
 from swarmbus.kit.model.liveness import get_task_finish_time, is_node_up, is_task_active
-from swarmbus.kit.model.objects import Service, Task, TaskStatus
+from swarmbus.kit.model.objects import Service, Task, TaskStatus, get_job_iteration
 from swarmbus.kit.model.specs import (
     DriverConfig,
     RestartPolicy,
@@ -85,11 +85,6 @@ def get_virtual_ip_networks(spec: ServiceSpec) -> tuple[NetworkId, ...]:
 def get_target_task_state(service: Service) -> TaskState:
     """Return the target state of a service's tasks: RUNNING, or COMPLETE for a job."""
     return TaskState.COMPLETE if is_job(service.spec) else TaskState.RUNNING
-
-
-def get_job_iteration(service: Service) -> int:
-    """Return a job's current iteration, or 0 if the service isn't a job."""
-    return 0 if service.job_status is None else service.job_status.iteration
 
 
 def new_task(

@@ -15,7 +15,6 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
     STAGED,
     NewId,
     exited_on_its_own,
-    get_job_iteration,
     get_restart_policy,
     has_run,
     is_staged,
@@ -31,7 +30,7 @@ from swarmbus.dispatcher.core.tasks.lifecycle import (
 from swarmbus.kit.model.data_mounts import list_slot_volume_mounts
 from swarmbus.kit.model.ids import NodeId
 from swarmbus.kit.model.liveness import is_node_up, is_task_active, is_task_on_node, is_task_running
-from swarmbus.kit.model.objects import Service, SpecVersion, Task
+from swarmbus.kit.model.objects import Service, SpecVersion, Task, get_job_iteration
 from swarmbus.kit.model.specs import ServiceSpec, is_global, is_job
 from swarmbus.kit.model.states import FailureAction, TaskState, UpdateState
 from swarmbus.kit.model.storage.local_volumes import get_volume_key

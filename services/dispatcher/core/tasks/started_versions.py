@@ -18,10 +18,10 @@ from msgspec.structs import replace
 from swarmbus.dispatcher.core.base.records import RecordKind
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration, has_run
+from swarmbus.dispatcher.core.tasks.lifecycle import has_run
 from swarmbus.kit.model.extensions import STARTED_VERSIONS_KIND
 from swarmbus.kit.model.ids import SecretId, ServiceId
-from swarmbus.kit.model.objects import Service, Task
+from swarmbus.kit.model.objects import Service, Task, get_job_iteration
 from swarmbus.kit.model.specs import TaskSpec
 from swarmbus.kit.model.workloads.completion import is_unscheduled_job
 from swarmbus.kit.model.workloads.spec_equivalence import normalize_task_spec

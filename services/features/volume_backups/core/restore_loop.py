@@ -32,12 +32,11 @@ from swarmbus.dispatcher.core.local_volumes.pinning import VolumePinningLoop
 from swarmbus.dispatcher.core.orchestrator.global_mode import FilteredServiceLoop
 from swarmbus.dispatcher.core.planning.control_loop import AtomicWriteStep, Key, PlannerView, ReconcilePlan
 from swarmbus.dispatcher.core.planning.time_slicing import Slices
-from swarmbus.dispatcher.core.tasks.lifecycle import get_job_iteration
 from swarmbus.features.volume_backups.core.snapshot_selection import SELECTION, SnapshotSelector
 from swarmbus.features.volume_backups.system_tasks import OWNING_SLOT, Restore
 from swarmbus.kit.model.ids import NodeId, ServiceId
 from swarmbus.kit.model.liveness import is_node_ready, is_node_up, is_task_active
-from swarmbus.kit.model.objects import LocalVolume, Service, Task
+from swarmbus.kit.model.objects import LocalVolume, Service, Task, get_job_iteration
 from swarmbus.kit.model.spec_edits import add_labels
 from swarmbus.kit.model.states import NodeState, TaskState
 from swarmbus.kit.model.status.node_status_messages import expected_by

@@ -64,7 +64,7 @@ from swarmbus.kit.messages.volumes import (
     VolumeProblem,
 )
 from swarmbus.kit.model.ids import NodeId
-from swarmbus.kit.model.objects import JobStatus, Service, Task, TaskStatus, format_node_name
+from swarmbus.kit.model.objects import Service, Task, TaskStatus, format_node_name, get_job_iteration
 from swarmbus.kit.model.previous_release.backup_results import parse_restore_test_failure
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.remedy import Placeholder, Remedy, suggest, swarmctl
@@ -300,7 +300,7 @@ def _list_backup_attempts(view: StoreView, job: Service) -> list[Task]:
             task.attempt,
         )
     )
-    current = (job.job_status or JobStatus()).iteration
+    current = get_job_iteration(job)
     return [
         task
         for task in reversed(tasks)

@@ -31,7 +31,7 @@ from swarmbus.features.volume_backups.workflows.cluster_copies import names_clus
 from swarmbus.kit.errors import FailedPrecondition, NotFound
 from swarmbus.kit.messages.volumes import BACKUP_LOST, VolumeProblem
 from swarmbus.kit.model import parsing
-from swarmbus.kit.model.objects import JobStatus, SavedVolume, Service, Task
+from swarmbus.kit.model.objects import SavedVolume, Service, Task, get_job_iteration
 from swarmbus.kit.model.states import TaskState
 from swarmbus.kit.model.status.progress import Progress
 from swarmbus.kit.model.storage.local_volumes import VolumeKey, get_volume_reference_names
@@ -158,7 +158,7 @@ async def run_backup(
 
     task = await wait_for_run(context, job, report_failure_reason)
     # A later run also started after this request, so its snapshot counts, unless it is in another repository.
-    is_later_run = task.job_iteration != (job.job_status or JobStatus()).iteration
+    is_later_run = task.job_iteration != get_job_iteration(job)
     if is_later_run and not is_same_repository(job.spec.task, (await context.client.services.get(job.id)).spec.task):
         raise FailedPrecondition(f"another command changed the destination of {job.name} before the backup finished")
     unaffected = {each.id for each in await list_serving_tasks(context, (), (key,))} if serving else set()
@@ -207,7 +207,7 @@ async def wait_for_run(
     )
     await client.services.wait(service.id, timeout_s=None, on_progress=on_progress)
     context.output.on_interrupt = on_interrupt
-    iteration = (service.job_status or JobStatus()).iteration
+    iteration = get_job_iteration(service)
     tasks = [task for task in await client.services.tasks(service.id) if task.job_iteration >= iteration]
     tasks.sort(key=lambda task: task.job_iteration)
     done = next((task for task in tasks if task.status.state is TaskState.COMPLETE), None)
